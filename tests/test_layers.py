@@ -41,7 +41,8 @@ def imports_of_lasgd(path: Path) -> set[str]:
             for alias in node.names:
                 full = f"{node.module}.{alias.name}"
                 found.add(full if full.removeprefix("lasgd.") in MODULES else node.module)
-    return {name.removeprefix("lasgd.") for name in found if name.split(".")[0] == "lasgd"}
+    # The package itself only offers the public API.
+    return {name.removeprefix("lasgd.") for name in found if name.startswith("lasgd.")}
 
 
 def layer_of(module: str) -> str:
@@ -60,6 +61,18 @@ def test_no_module_branches_on_the_kind_of_rendezvous_or_transport():
     assert [
         name for name, path in MODULES.items() if pattern.search(path.read_text(encoding="utf-8"))
     ] == []
+
+
+def test_the_recipe_trains_through_the_public_api_alone():
+    """Of the library, it may use only helpers that know nothing of a run, and the file formats."""
+    allowed = ("library.common.", "library.system.", "library.run_folder.")
+    for name, path in MODULES.items():
+        if layer_of(name) == "recipe":
+            imported = {
+                module for module in imports_of_lasgd(path) if layer_of(module) == "library"
+            }
+            assert {module for module in imported if not module.startswith(allowed)} == set(), name
+            assert not re.search(r"averaging\.(runtime|_)", path.read_text(encoding="utf-8")), name
 
 
 def test_the_state_that_threads_share_is_changed_only_through_its_methods():

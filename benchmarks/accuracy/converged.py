@@ -37,7 +37,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.lab.simulator import recipe_run
 from lasgd.library.common.errors import DivergenceError
-from lasgd.library.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_lines, read_run
 from lasgd.recipe.data.images import ImageFileDataset
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer, open_dataset
@@ -155,7 +155,7 @@ def simulate(link: tuple[float, float], entry: str, values: dict[str, Any]) -> R
                 sys.exit(130)
         except DivergenceError:
             return {"top1": 0.0, "loss": None, "curve": []}
-        final, metrics = read_run(Path(folder)).final, read_metrics(Path(folder) / "metrics.jsonl")
+        final, metrics = read_run(Path(folder)).final, read_lines(Path(folder) / "metrics.jsonl")
     curve = [{key: line[key] for key in ("virtual_s", "samples", "top1")} for line in metrics]
     return {"top1": final.top1, "loss": final.loss, "curve": curve}
 

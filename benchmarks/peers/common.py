@@ -34,13 +34,18 @@ from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.library.communication.rendezvous.torchrun import wait_transport
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.recording.rank_reports import RankReport, build_record
-from lasgd.library.run_folder.records import LinkEmulation, RankSummary, RunRecord, StalenessSummary
-from lasgd.library.run_folder.timeline import Timeline
+from lasgd.library.run_folder.model_file import save_model
+from lasgd.library.run_folder.records import (
+    LinkEmulation,
+    RankSummary,
+    RunRecord,
+    StalenessSummary,
+    write_run,
+)
+from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.recipe import local_step
 from lasgd.recipe.data.batches import Batch
-from lasgd.recipe.display.live import print_summary
-from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
-from lasgd.recipe.evaluation import ResultWriter, recorded_settings
+from lasgd.recipe.evaluation import SkippedImages, evaluate_run, save_snapshot
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
 from training_batches import training_batches
@@ -78,7 +83,6 @@ class PeerCounters:
     rounds: int = 0
     waited_s: float = 0.0
     notes: list[str] = field(default_factory=list)
-    skipped_images: dict[str, None] = field(default_factory=dict)
 
 
 class PeerRun:
@@ -89,7 +93,6 @@ class PeerRun:
 
         Raises LasgdError on failure.
         """
-        self.process_s = time.monotonic()
         self.settings, self.out, self.link_emulation = settings, out, link_emulation
         self.group = wait_transport(settings.start_timeout_s)
         self.rank, self.world_size = self.group.rank, self.group.world_size
@@ -159,8 +162,9 @@ class PeerRun:
             self.group.wait_exchange("ready", b"", self.settings.start_timeout_s)
             self._bytes_before = _link_bytes_sent()
             self.begin_s = self.end_s = time.monotonic()
+            skipped = SkippedImages(self.out)
             while True:
-                self.counts.skipped_images.update(dict.fromkeys(batch.skipped))
+                skipped.add(batch.skipped)
                 yield batch
                 batch = next(source)
 
@@ -263,50 +267,38 @@ class PeerRun:
             "report", self._report().model_dump_json().encode(), FINISH_TIMEOUT_S
         )
         timelines = self.group.wait_exchange(
-            "timeline", self.timeline.to_bytes(), self.settings.timeout_s
+            "timeline", self.timeline.to_bytes(self.begin_s), self.settings.timeout_s
         )
         self.group.leave()
         if self.rank != 0:
             return None
         begin_s, by_evaluation = _read_replicas(self.out, self.world_size)
         final = by_evaluation.pop(self.settings.evaluations)
-        means = EvalSnapshotStore(self.out)
         for group_snapshots in by_evaluation.values():
             wall_s = max(r.at_s for r in group_snapshots) - begin_s
-            means.save(
-                EvalSnapshot(
-                    average_snapshots(group_snapshots),
-                    sum(r.samples for r in group_snapshots),
-                    wall_s,
-                )
-            )
+            weights = self.layout.state_dict(self.model, average_snapshots(group_snapshots))
+            save_snapshot(self.out, weights, sum(r.samples for r in group_snapshots), wall_s=wall_s)
         self.model.load_state_dict(self.layout.state_dict(self.model, average_snapshots(final)))
         end_s = max(replica.at_s for replica in final)
         record = build_record(
             [RankReport.model_validate_json(report) for report in reports],
             None,
             status="finished",
-            condition=str(self.settings.condition),
-            settings=recorded_settings(self.settings, self.budget) | {"peer": dict(options)},
+            settings={
+                "algorithm": self.settings.algorithm,
+                "samples": self.budget,
+                "peer": dict(options),
+            },
             link_emulation=self.link_emulation,
             wire="fp32",
             counted={rank: replica.samples for rank, replica in enumerate(final)},
-            start_s=begin_s - self.process_s,
             wall_s=end_s - begin_s,
-            finish_s=time.monotonic() - end_s,
-            replicas_identical=all(
-                torch.equal(replica.vector, final[0].vector) for replica in final
-            ),
+            padding_overrun=self.padding.overruns / max(1, self.padding.steps),
         )
-        writer = ResultWriter(self.out, self.settings, self.data, [self.model])
-        writer.write(
-            record, [Timeline.from_bytes(timeline) for timeline in timelines], wall_s=record.wall_s
-        )
-        # Some peers end with different replicas by design, which the summary would report as an
-        # error.
-        print_summary(
-            record.model_dump(mode="json") | {"replicas_identical": None}, out=str(self.out)
-        )
+        save_model(self.out, self.model.state_dict())
+        write_chrome_trace(self.out / "timeline.json.gz", map(Timeline.from_bytes, timelines))
+        write_run(self.out, record)
+        evaluate_run(self.out, self.model, self.data, self.settings.workers, wall_s=record.wall_s)
         return record
 
     def _report(self) -> RankReport:
@@ -321,13 +313,7 @@ class PeerRun:
             staleness_steps=StalenessSummary(mean=None, max=None),
             bytes_sent=self._bytes_sent,
         )
-        return RankReport(
-            record=record,
-            padded_steps=self.padding.steps,
-            overruns=self.padding.overruns,
-            skipped_images=list(counts.skipped_images),
-            notes=counts.notes,
-        )
+        return RankReport(record=record, notes=counts.notes)
 
 
 def average_snapshots(replicas: Sequence[ReplicaSnapshot]) -> Tensor:

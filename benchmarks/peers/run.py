@@ -42,7 +42,6 @@ from lasgd.library.run_folder.lock import prepare_run_folder  # noqa: E402
 from lasgd.library.run_folder.records import read_run  # noqa: E402
 from lasgd.recipe.launch import launch  # noqa: E402
 from lasgd.recipe.settings import TrainSettings  # noqa: E402
-from lasgd.recipe.setup import budget  # noqa: E402
 from peers import registry  # noqa: E402
 
 RANKS = 4
@@ -139,12 +138,10 @@ def run(argv: Sequence[str]) -> int:
         flag = "-".join(str(part) for part in first["loc"]).replace("_", "-")
         raise ConfigurationError(f"--{flag}: {first['msg']}; got {first['input']!r}.") from error
     ranks = settings.ranks or RANKS
-    if settings.samples is not None:
-        budget(settings, None)
     check_condition(settings, ranks)
     check_data_and_model(settings)
     out = arguments["out"]
-    with prepare_run_folder(out, None):
+    with prepare_run_folder(out):
         print(
             f"training {settings.model} on {settings.data} with {settings.algorithm}: {ranks} "
             f"ranks, condition {settings.condition}; results go to {out}",
@@ -184,7 +181,7 @@ def train(
                 "seconds",
                 flush=True,
             )
-        return launch(settings, out, None, command=command)
+        return launch(settings, out, command=command)
 
 
 def measure_throughput(
@@ -197,7 +194,7 @@ def measure_throughput(
     )
     out.mkdir(parents=True)
     try:
-        if launch(short, out, None, command=command) != 0:
+        if launch(short, out, command=command) != 0:
             return None
         record = read_run(out)
         return record.samples / record.wall_s

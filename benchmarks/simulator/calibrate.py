@@ -47,7 +47,7 @@ from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.library.algorithms import registry
 from lasgd.library.core.status_header import RankStatusField
-from lasgd.library.run_folder.records import RunRecord, read_metrics, read_run
+from lasgd.library.run_folder.records import RunRecord, read_lines, read_run
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card, spread
 from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
@@ -570,7 +570,7 @@ def calibrate_accuracy(
             for command, seed_curves in curves.items():
                 out = folder / f"learning-{command}-{algorithm}-{seed}"
                 run_cached(command, out, options | extra_options, report.card["commit"])
-                seed_curves.append(read_metrics(out / "metrics.jsonl"))
+                seed_curves.append(read_lines(out / "metrics.jsonl"))
         final = {
             command: spread([curve[-1]["top1"] for curve in seed_curves])
             for command, seed_curves in curves.items()

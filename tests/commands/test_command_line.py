@@ -81,7 +81,7 @@ def test_trackers_are_checked_before_any_rank_starts(launched, capsys, monkeypat
 def test_train_without_options_starts_four_ranks_in_a_new_folder(launched, capsys):
     assert main(["train"]) == 0
     settings, out, resume = launched.calls[0]
-    assert (settings, resume) == (TrainSettings(ranks=4), None)
+    assert (settings, resume) == (TrainSettings(ranks=4), False)
     assert out.parent == Path("runs")
     assert out.name.startswith("digits-resnet20-lasgd-")
     assert str(out) in capsys.readouterr().out
@@ -102,7 +102,7 @@ def test_options_reach_the_settings(launched, tmp_path):
     wanted = TrainSettings(
         ranks=2, lr=0.2, fragments=5, batch_size=8, samples=999, condition="step=10ms"
     )
-    assert launched.calls == [(wanted, Path("there"), None)]
+    assert launched.calls == [(wanted, Path("there"), False)]
     assert (tmp_path / "there" / "logs").is_dir()
 
 
@@ -113,23 +113,18 @@ def test_options_reach_the_settings(launched, tmp_path):
         ("--ranks 0", "lasgd: --ranks: must be greater than or equal to 1, got 0"),
         ("--batch-sze 3", "Unknown option: --batch-sze. Did you mean --batch-size?"),
         ("digits", "unexpected: digits"),
-        (
-            "--samples 60",
-            "60 is less than one batch on every rank: 4 ranks times a batch of 32 need at least "
-            "128",
-        ),
         ("--algorithm lasdg", "algorithm 'lasdg' is not known"),
         ("--algorithm lasdg", "Did you mean 'lasgd'?"),
         ("--condition stpe=10ms", "Did you mean 'step'?"),
-        ("--condition straggler=4:2x", "no rank 4 among 4 ranks"),
-        ("--data digit", "Did you mean 'digits'?"),
-        ("--data ./missing", "dataset './missing' is not known"),
-        ("--image-size 16", "the digits always have 8x8 pixels"),
+        ("--condition straggler=4:2x", "not among 4 ranks"),
+        ("--data digit", "Expected digits"),
+        ("--data ./missing", "dataset './missing' does not exist"),
+        ("--image-size 16", "the digits have 8x8 gray pixels"),
         ("--model resnt20", "Did you mean 'resnet20'?"),
-        ("--model no.such:model", "there is no module 'no'"),
+        ("--model no.such:model", "No module named 'no'"),
         ("--device gpu", "--device: must be 'auto', 'cpu', 'cuda', 'mps' or 'xpu', got gpu"),
         ("--samples 1000 --epochs 2", "give one of --samples, --epochs and --seconds"),
-        ("--resume missing", "missing is not a folder"),
+        ("--resume missing", "settings.json cannot be read"),
     ],
 )
 def test_a_mistake_is_one_plain_line_and_starts_nothing(launched, capsys, tmp_path, options, said):
@@ -163,6 +158,7 @@ def started_run(folder: Path, settings: TrainSettings) -> Path:
     for rank in range(ranks):
         (cut / f"rank-{rank}-of-{ranks}.pt").touch()
     (folder / "settings.json").write_text(settings.model_dump_json())
+    (folder / "progress.jsonl").touch()
     return folder
 
 
@@ -170,15 +166,10 @@ def test_a_resumed_run_continues_in_its_folder_with_its_settings(launched, tmp_p
     settings = TrainSettings(ranks=3, lr=0.3)
     started_run(tmp_path / "run", settings)
     assert main(["train", "--resume", "run"]) == 0
-    assert launched.calls == [(settings, Path("run"), Path("run"))]
-    assert main(["train", "--resume", "run", "--out", "elsewhere", "--workers", "0"]) == 0
-    assert launched.calls[1] == (
-        TrainSettings(ranks=3, lr=0.3, workers=0),
-        Path("elsewhere"),
-        Path("run"),
-    )
-    assert main(["train", "--resume", "run", "--ranks", "5"]) == 0
-    assert launched.calls[2] == (TrainSettings(ranks=5, lr=0.3), Path("run"), Path("run"))
+    assert launched.calls == [(settings, Path("run"), True)]
+    assert main(["train", "--resume", "run", "--ranks", "5", "--workers", "0"]) == 0
+    assert launched.settings == TrainSettings(ranks=5, lr=0.3, workers=0)
+    assert main(["train", "--resume", "run", "--out", "elsewhere"]) == 2
 
 
 def test_a_run_folder_cannot_choose_the_code_that_resuming_imports(
@@ -219,13 +210,9 @@ def test_a_finished_run_is_not_resumed_and_stays_as_it_is(launched, capsys, tmp_
     )
     write_run(run, record)
     before = {path: path.stat().st_mtime_ns for path in run.rglob("*")}
-    for options in ((), ("--out", "elsewhere")):
-        said = refused(capsys, "--resume", "run", *options)
-        assert "the run in run is finished" in said
-        assert f"Its model is run{os.sep}model.safetensors" in said
-        assert "add a larger total of --epochs" in said
+    said = refused(capsys, "--resume", "run")
+    assert "the run in run is finished" in said and "add a larger total of --epochs" in said
     assert {path: path.stat().st_mtime_ns for path in run.rglob("*")} == before
-    assert not (tmp_path / "elsewhere").exists()
     assert launched.calls == []
 
 
@@ -251,25 +238,18 @@ def test_a_larger_budget_extends_a_finished_run_and_keeps_its_model(
 ):
     run = finished_run(tmp_path / "run", warmup=0.0, **stored)
     budget = 2 * stored.get(option, 60)
-    (run / "progress.jsonl").write_text('{"samples":77,"elapsed_s":1,"ranks":{"state":["left"]}}\n')
+    (run / "status.json").write_text("{}")
     assert main(["train", "--resume", "run", f"--{option}", str(budget)]) == 0
     said, settings = capsys.readouterr().out, launched.calls[0][0]
     assert settings == TrainSettings(ranks=3, warmup=0.0, **{option: budget})
-    assert f"to {budget:,} {option}" in said and "continues at 0.05 and decays to zero" in said
-    assert f"the finished model is kept in run{os.sep}finished-at-77" in said
+    assert f"finished model is kept in run{os.sep}finished-at-77" in said
     assert sorted(path.name for path in (run / "finished-at-77").iterdir()) == [
         "model.safetensors",
         "run.json",
+        "settings.json",
     ]
     assert (run / "model.safetensors").read_text() == "trained" and not (run / "run.json").exists()
-    assert (run / "progress.jsonl").read_text() == '{"samples":77,"elapsed_s":1}\n'
-
-
-def test_extending_into_another_folder_leaves_the_finished_run_as_it_is(launched, tmp_path):
-    run = finished_run(tmp_path / "run")
-    before = {path: path.stat().st_mtime_ns for path in run.rglob("*")}
-    assert main(["train", "--resume", "run", "--epochs", "70", "--out", "longer"]) == 0
-    assert {path: path.stat().st_mtime_ns for path in run.rglob("*")} == before
+    assert not (run / "status.json").exists()
 
 
 @pytest.mark.parametrize("budget", ["--epochs=5", "--seconds=100"])
@@ -295,7 +275,6 @@ def test_a_start_that_failed_does_not_block_the_next_attempt(launched, capsys, t
         error="no GPU",
     )
     write_run(tmp_path / "run", record)
-    (tmp_path / "run" / "logs").mkdir()
     assert main(["train", "--out", "run"]) == 0
     write_run(tmp_path / "run", record.model_copy(update={"status": "finished"}))
     assert "run is not empty" in refused(capsys, "--out", "run")
@@ -325,7 +304,7 @@ def test_an_interrupted_run_says_how_to_resume(launched, capsys, tmp_path):
     started_run(tmp_path / "my run", TrainSettings())
     launched.returns = 130
     assert main(["train", "--resume", "my run"]) == 130
-    assert 'resume with: lasgd train --resume "my run"' in capsys.readouterr().err
+    assert 'continue with: lasgd train --resume "my run"' in capsys.readouterr().err
 
 
 def test_an_unexpected_error_is_a_line_and_its_traceback_a_file(launched, capsys, tmp_path):
@@ -361,8 +340,8 @@ def test_under_torchrun_the_process_is_a_rank_and_starts_none(torchrun, launched
     assert main(["train", "--out", "there", "--condition", "link=20mbit", "--ranks", "3"]) == 0
     slow = TrainSettings(ranks=3, condition="link=20mbit")
     asked = [
-        (TrainSettings(ranks=3), Path("there"), None, "none", ()),
-        (slow, Path("there"), None, "user space", ()),
+        (TrainSettings(ranks=3), Path("there"), False, "none", ()),
+        (slow, Path("there"), False, "user space", ()),
     ]
     assert torchrun == asked
     assert launched.calls == []
@@ -518,22 +497,3 @@ def test_ctrl_c_while_the_command_imports_ends_it_silently(tmp_path, module, lau
         check=False,
     )
     assert (ended.returncode, ended.stdout, ended.stderr) == (-signal.SIGINT, "", "")
-
-
-def test_an_interrupt_after_the_end_is_no_interrupted_run(launched, capsys, tmp_path, monkeypatch):
-    record = RunRecord(
-        status="finished",
-        algorithm="lasgd",
-        condition="fast",
-        settings={},
-        environment={},
-        world_size=4,
-    )
-
-    def launch(settings, out, resume, trackers, join) -> int:
-        write_run(out, record)
-        return 130
-
-    monkeypatch.setattr(lasgd.recipe.launch, "launch", launch)
-    assert main(["train", "--out", "run"]) == 0
-    assert "interrupted" not in capsys.readouterr().err

@@ -129,7 +129,7 @@ def test_per_rank_settings_may_change_when_resuming(tmp_path):
 
 
 def test_resuming_what_is_no_run_says_so(tmp_path):
-    with pytest.raises(ConfigurationError, match=r"--resume: .*missing is not a folder"):
+    with pytest.raises(ConfigurationError, match=r"settings\.json cannot be read"):
         read_resumed_settings(tmp_path / "missing")
     with pytest.raises(ConfigurationError, match=r"--resume: .* is not a run folder"):
         read_resumed_settings(tmp_path)
@@ -144,8 +144,8 @@ def test_resuming_what_is_no_run_says_so(tmp_path):
         read_resumed_settings(tmp_path)
 
 
-def test_resuming_a_simulated_run_says_that_it_was_one(tmp_path):
+def test_resuming_a_simulated_run_is_refused(tmp_path):
     stored = SimulationSettings(network="20mbit").model_dump(mode="json")
     (tmp_path / "settings.json").write_text(json.dumps(stored))
-    with pytest.raises(ConfigurationError, match=r"--resume: the run in .* was simulated"):
+    with pytest.raises(ConfigurationError, match=r"is not from this version of lasgd train"):
         read_resumed_settings(tmp_path)

@@ -9,77 +9,37 @@ import pytest
 
 from lasgd.commands import watch as module
 from lasgd.commands.app import main
-from lasgd.library.run_folder.progress import ProgressWriter
-from lasgd.library.run_folder.records import RunRecord, write_run
-
-
-def line(elapsed_s: float, state: str = "training") -> dict:
-    ranks = {
-        "rank": [0, 1],
-        "state": [state] * 2,
-        "local_steps": [10, 20],
-        "steps_per_s": [1.0, 2.0],
-        "samples": [320, 640],
-        "staleness_steps": [1.0, 1.5],
-        "waited_s": [0.0, 0.1],
-        "loss": [2.0, None],
-    }
-    return {
-        "title": "lasgd: a model",
-        "samples": round(96 * elapsed_s),
-        "budget": 1920,
-        "progress": elapsed_s / 20,
-        "samples_per_s": 96.0,
-        "rounds": 9,
-        "round_s": 0.1,
-        "fragments": 4,
-        "elapsed_s": elapsed_s,
-        "left_s": 20 - elapsed_s,
-        "loss": 2.0 / elapsed_s,
-        "staleness_steps": 1.25,
-        "ranks": ranks,
-    }
-
-
-def record(**changes) -> RunRecord:
-    common = {
-        "algorithm": "lasgd",
-        "condition": "fast",
-        "settings": {},
-        "environment": {},
-        "world_size": 2,
-    }
-    return RunRecord.model_validate(common | changes)
+from lasgd.library.run_folder.records import write_run
+from run_states import record, write_state
 
 
 def test_json_is_one_object_with_a_row_for_each_rank(tmp_path, capsys):
-    ProgressWriter(tmp_path).write(line(10.0))
+    write_state(tmp_path)
     assert main(["watch", str(tmp_path), "--json"]) == 0
     state = json.loads(capsys.readouterr().out)
-    assert (state["status"], state["samples"], state["error"]) == ("running", 960, None)
+    assert (state["status"], state["samples"]) == ("running", 960)
     assert [rank["steps_per_s"] for rank in state["ranks"]] == [1.0, 2.0]
 
 
 def test_without_a_folder_the_newest_run_is_watched(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "runs" / "one").mkdir(parents=True)
-    ProgressWriter(tmp_path / "runs" / "one").write(line(10.0))
+    write_state(tmp_path / "runs" / "one")
     assert main(["watch", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["folder"] == str(Path("runs/one"))
 
 
 def test_a_pipe_gets_plain_lines_and_at_the_end_the_summary(tmp_path, capsys, monkeypatch):
-    file = ProgressWriter(tmp_path)
-    file.write(line(10.0))
+    monkeypatch.setattr("lasgd.recipe.display.live.LOG_INTERVAL_S", 0.0)
+    write_state(tmp_path)
 
     def next_second(_):
-        file.write(line(20.0, "left"))
         write_run(tmp_path, record(status="finished", samples=1920, wall_s=20.0))
 
     monkeypatch.setattr(module.time, "sleep", next_second)
     assert main(["watch", str(tmp_path)]) == 0
     said = capsys.readouterr().out
-    assert "960 of 1,920 samples (50%), 0:00:10 left" in said and "\x1b" not in said
+    assert "50%, 960 samples, 0:00:10 left" in said and "\x1b" not in said
     assert "finished" in said
 
 
@@ -93,4 +53,6 @@ def test_a_run_that_is_over_is_summed_up_at_once(tmp_path, capsys, status, code)
 
 def test_a_missing_run_is_one_line(tmp_path, capsys):
     assert main(["watch", str(tmp_path / "gone")]) == 2
-    assert capsys.readouterr().err.splitlines() == [f"lasgd: {tmp_path / 'gone'} does not exist."]
+    assert capsys.readouterr().err.splitlines() == [
+        f"lasgd: {tmp_path / 'gone'} is not a run folder."
+    ]

@@ -89,7 +89,7 @@ def test_a_clock_that_is_hours_off_and_then_jumps_disturbs_nothing(start, tmp_pa
     assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
     weights = {machine.out.split("weights:")[1].splitlines()[0] for machine in (first, second)}
     assert len(weights) == 1 and "members: 1" not in first.out + second.out
-    assert read_status(tmp_path / "first" / "run").status == "finished"
+    assert read_status(tmp_path / "first" / "run") == "finished"
     finished(tmp_path / "first" / "run")
 
 

@@ -8,7 +8,7 @@ import signal
 import pytest
 import torch
 
-from lasgd.library.run_folder.progress import read_progress
+from run_states import read_progress
 from training_runs import Command, finished, running, wait_until
 
 pytestmark = pytest.mark.processes
@@ -58,9 +58,8 @@ def test_a_run_that_loses_rank_0_ends_with_its_model_and_the_record_of_all(tmp_p
     assert record.final is not None
     assert record.final.top1 is not None
     assert record.final.top1 > 0.5
-    assert {0, 1} <= {rank.rank for rank in record.ranks}
+    assert {0, 1} <= record.counted.keys()
     assert ("gone", 0) in {(event.what, event.rank) for event in record.members}
-    assert any(note.startswith("rank 0 was killed by SIGKILL") for note in record.notes)
     assert "rank 0 was killed by SIGKILL; rank 2 replaces it" in run.out
     assert "status" in run.out
     latest = torch.load(max((out / "checkpoints").glob("*/rank-0-of-1.pt")), weights_only=True)

@@ -9,7 +9,7 @@ import time
 import pytest
 
 import simulated_device
-from lasgd.library.run_folder.progress import read_progress
+from run_states import read_progress
 from simulated_devices import assert_used_without_hazards, needs_simulated_device
 from training_runs import Command, finished, running, wait_checkpoint, wait_until
 

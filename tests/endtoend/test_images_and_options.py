@@ -13,7 +13,7 @@ import pytest
 from PIL import Image
 
 from lasgd.emulation import network_namespaces
-from lasgd.library.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_lines, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
 
@@ -65,11 +65,10 @@ def test_a_truncated_jpeg_is_skipped_counted_and_named_in_both_splits(tmp_path):
     output = run(tmp_path, "--data", "pictures", "--samples", "600", *PICTURES)
     record = finished(tmp_path / "run")
     assert sorted(name.split(":")[0] for name in record.skipped_images) == [
-        "train/cat/3.jpg",
-        "val/dog/5.jpg",
+        "pictures/train/cat/3.jpg",
+        "pictures/val/dog/5.jpg",
     ]
-    assert "skipped image train/cat/3.jpg" in output
-    assert "2 images could not be decoded and skipped" in " ".join(output.split())
+    assert "skipped 2 images, such as pictures/train/cat/3.jpg" in output
 
 
 @pytest.mark.parametrize(
@@ -77,11 +76,14 @@ def test_a_truncated_jpeg_is_skipped_counted_and_named_in_both_splits(tmp_path):
     [
         (
             lambda root: [file.unlink() for file in (root / "train" / "dog").iterdir()],
-            "train/dog: this class is empty",
+            "'dog' have no images",
         ),
-        (lambda root: (root / "val" / "dog").rename(root / "val" / "dgo"), "train lacks 'dgo'"),
+        (
+            lambda root: (root / "val" / "dog").rename(root / "val" / "dgo"),
+            "not trained on the classes 'dgo'",
+        ),
         (lambda root: (root / "train").rename(root / "test"), "expected train/<class>/<images>"),
-        (lambda root: root.rename(root.parent / "elsewhere"), "no file or folder 'pictures'"),
+        (lambda root: root.rename(root.parent / "elsewhere"), "'pictures' does not exist"),
     ],
 )
 def test_a_folder_that_cannot_be_used_is_refused_by_the_rank_itself_too(tmp_path, damage, expected):
@@ -104,7 +106,7 @@ def test_an_archive_is_unpacked_once_for_all_ranks(tmp_path):
         assert ranks.wait() == [0, 0], ranks.output(0)
     record = finished(tmp_path / "run")
     assert record.settings["data"] == "pictures.tar.xz"
-    assert len(list((tmp_path / "cache" / "lasgd").glob("pictures-*"))) == 1
+    assert len(list((tmp_path / "cache" / "lasgd").glob("pictures*/"))) == 1
 
 
 def test_padded_steps_a_straggler_and_stalls_show_in_the_record(tmp_path):
@@ -183,14 +185,11 @@ def test_the_recipe_for_imagenet_learns_small_pictures_too(tmp_path):
         "8",
         "--samples",
         "960",
-        "--ema",
-        "0.9",
     )
     run(tmp_path, "--preset", "imagenet", *small, *PICTURES, "--workers", "1")
     record = finished(tmp_path / "run")
     assert record.settings["norm"] == "batch" and record.settings["precision"] == "bf16"
-    assert record.final is not None and record.moving_average is not None
-    assert (record.final.top1, record.moving_average.top1) == (1.0, 1.0)
+    assert record.final is not None and record.final.top1 == 1.0
 
 
 def test_a_model_from_the_current_folder_trains_without_workers(tmp_path):
@@ -211,4 +210,4 @@ def test_independent_ranks_send_nothing_and_end_at_their_fraction_of_the_budget(
     # half the budget, rounded up to whole batches
     assert [rank.samples for rank in record.ranks] == [1024, 1024]
     assert record.samples == 2048
-    assert read_metrics(tmp_path / "run" / "metrics.jsonl")[-1]["samples"] == 2048
+    assert read_lines(tmp_path / "run" / "metrics.jsonl")[-1]["samples"] == 2048

@@ -16,9 +16,9 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.run_folder.progress import read_progress
 from lasgd.library.run_folder.records import read_run
 from ports import free_port
+from run_states import read_progress
 from training_runs import wait_until
 from warm_python import server
 

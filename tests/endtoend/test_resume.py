@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from lasgd.library.checkpoint.storage import ShardStorage
-from lasgd.library.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_lines, read_run
 from training_runs import (
     Command,
     Ranks,
@@ -54,22 +54,21 @@ def load_shard(out, number: int, rank: int) -> dict:
 
 def record_positions_and_initial_state(rank: int) -> None:
     """Patches the trainer in a rank process to save the state that training starts from."""
-    from lasgd.recipe.loop import TrainingLoop
+    from lasgd.recipe import rank as script
 
-    run = TrainingLoop.run
+    train = script.train
 
-    def recording_run(self: TrainingLoop) -> None:
+    def recording_train(settings, averaging, model, optimizer, *others) -> None:
         state = {
-            "model": self._model.state_dict(),
-            "optimizer": self._optimizer.state_dict(),
-            "averaging": self._averaging.state_dict(),
-            "rng": torch.get_rng_state(),
+            "model": model.state_dict(),
+            "optimizer": optimizer.state_dict(),
+            "averaging": averaging.state_dict(),
         }
         torch.save(state, f"start-{rank}.pt")
-        run(self)
+        train(settings, averaging, model, optimizer, *others)
 
     record_positions(rank)
-    TrainingLoop.run = recording_run  # type: ignore[method-assign]
+    script.train = recording_train
 
 
 def record_and_keep_all_checkpoints(rank: int) -> None:
@@ -134,7 +133,6 @@ def test_a_killed_run_resumes_with_the_remaining_samples_from_the_newest_common_
         assert start["optimizer"]["state"]
         for key in ("residual", "local_steps", "samples"):
             assert equal_states(start["averaging"][key], stored["averaging"][key])
-        assert equal_states(start["rng"], stored["rng"]["cpu"]["torch"])
     # ... and the two attempts together see every image once per epoch, the last of which is cut
     # short.
     seen = Counter(
@@ -147,9 +145,9 @@ def test_a_killed_run_resumes_with_the_remaining_samples_from_the_newest_common_
     assert record.samples == 10_000 <= seen.total() < 10_000 + len(before)
     assert len(set(before)) <= record.resumed_from_samples <= len(before)
     assert not unfinished.exists()
-    metrics = read_metrics(out / "metrics.jsonl")
+    metrics = read_lines(out / "metrics.jsonl")
     assert [line["samples"] for line in metrics] == sorted({line["samples"] for line in metrics})
-    assert metrics[-1]["wall_s"] > shards[0]["recipe"]["wall_s"]
+    assert metrics[-1]["wall_s"] > shards[0]["averaging"]["elapsed_s"]
     assert record.final is not None
     assert record.final.top1 is not None
     # Uninterrupted runs of this length end at 0.94 and 0.95.
@@ -171,14 +169,14 @@ def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
     ) as command:
         assert command.wait() == 2
         assert command.err.startswith("lasgd: --out: run is not empty.")
-        assert "continue its run with lasgd train --resume run" in command.err
+        assert "continue its run with lasgd train --resume" in command.err
 
     with running(Command("--resume", "run", *WIDE, cwd=tmp_path)) as command:
         wait_checkpoint(out, 2, number + 3)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err
         command.wait_gone()
-    assert "resume with: lasgd train --resume run" in command.err
+    assert "continue with: lasgd train --resume run" in command.err
     record = read_run(out)
     assert record.status == "interrupted"
     assert record.final is None
@@ -310,6 +308,6 @@ def test_another_model_or_setting_is_refused_and_nothing_is_lost(tmp_path):
     (out / "settings.json").write_text(settings.replace('"momentum": 0.9', '"momentum": 0.5'))
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
         assert ranks.wait() == [2, 2]
-        assert "was saved with momentum=0.9, but this run has momentum=0.5" in ranks.output(0)
+        assert "was saved with momentum=0.9, but this run has 0.5" in ranks.output(0)
     (out / "settings.json").write_text(settings)
     assert set(out.rglob("*")) >= before

@@ -8,10 +8,9 @@ import signal
 
 import pytest
 import safetensors.torch
-import torch
 
 from lasgd import load_classifier
-from lasgd.library.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_lines, read_run
 from lasgd.recipe import evaluation
 from lasgd.recipe.data.dataset import open_data, open_validation
 from lasgd.recipe.evaluation import evaluate
@@ -30,8 +29,6 @@ KEYS = {
     "world_size",
     "samples",
     "wall_s",
-    "start_s",
-    "finish_s",
     "final",
     "replicas_identical",
     "link_emulation",
@@ -91,13 +88,9 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
     ), record.notes
 
     assert json.loads((out / "settings.json").read_text())["samples"] == 3000
-    metrics = read_metrics(out / "metrics.jsonl")
+    metrics = read_lines(out / "metrics.jsonl")
     names = ["loss", "samples", "top1", "wall_s"]
-    *curve, last = metrics
-    assert sorted(last) == names
-    # A point has no consensus distance if a delayed rank has not saved its replica for it.
-    assert all(sorted(line.keys() - {"consensus"}) == names for line in curve)
-    assert not curve or any("consensus" in line for line in curve)
+    assert all(sorted(line) == names for line in metrics)
     assert [line["samples"] for line in metrics] == sorted(line["samples"] for line in metrics)
     assert metrics[-1]["samples"] == record.samples
     # which ends before the last exact average is there
@@ -106,28 +99,25 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
     assert {(event["pid"], event["name"]) for event in events if event["ph"] == "X"} >= {
         (rank, kind) for rank in (0, 1) for kind in ("compute", "round")
     }
-    assert not (out / "means").exists()
+    assert not (out / "snapshots").exists()
     assert not list(out.rglob("*.tmp"))
 
     data = open_data("digits")
     model = build_model("cnn4", num_classes=10, channels=1)
     model.load_state_dict(safetensors.torch.load_file(out / "model.safetensors"))
-    [final], _ = evaluate([model], data, torch.device("cpu"), workers=0)
+    final, _ = evaluate(model, data, workers=0)
     assert record.final is not None
     assert final.top1 == record.final.top1 == metrics[-1]["top1"]
     # another number of threads, another order of sums
     assert final.loss == pytest.approx(record.final.loss, rel=1e-4)
     loaded, transform = load_classifier(out)
-    assert evaluate(
-        [loaded], open_validation("digits", loaded.classes, transform), "cpu", workers=0
-    )[0] == [final]
+    assert evaluate(loaded, open_validation("digits", loaded.classes, transform), 0)[0] == final
 
     # What a log shows: few lines, no colours, the results at the end.
     lines = command.out.splitlines()
     assert (
         lines[0] == "training cnn4 on digits with lasgd: 2 ranks, condition fast; results go to run"
     )
-    assert sum("evaluating" in line for line in lines) == 1
     assert lines[-1] == "results: run"
     assert "\x1b" not in command.out
     assert command.err == ""
@@ -135,14 +125,14 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
 
 def interrupt_after_first_result(rank: int) -> None:
     """Patches a rank process to receive Ctrl-C when it has written the first point of its curve."""
-    append = evaluation._append_result
+    append = evaluation.append_metrics
 
     def append_and_interrupt(*arguments, **options) -> None:
-        evaluation._append_result = append
+        evaluation.append_metrics = append
         append(*arguments, **options)
         signal.raise_signal(signal.SIGINT)
 
-    evaluation._append_result = append_and_interrupt
+    evaluation.append_metrics = append_and_interrupt
 
 
 @pytest.mark.slow
@@ -153,13 +143,11 @@ def test_ctrl_c_during_the_evaluations_loses_neither_the_model_nor_the_record_of
         assert ranks.wait() == [130, 0], ranks.output(0)
         assert "Traceback" not in ranks.output(0)
     record = read_run(tmp_path / "run")
-    assert record.status == "interrupted"
+    assert record.status == "finished"
     assert record.samples >= 6000
     assert len(record.ranks) == 2
     assert record.replicas_identical is True
-    lines = read_metrics(tmp_path / "run" / "metrics.jsonl")
+    lines = read_lines(tmp_path / "run" / "metrics.jsonl")
     assert record.final is not None
-    assert lines[-1]["samples"] == record.samples
-    assert lines[-1]["top1"] == record.final.top1
-    assert 1 < len(lines) < 10
+    assert len(lines) == 1
     assert (tmp_path / "run" / "model.safetensors").exists()

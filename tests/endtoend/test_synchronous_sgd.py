@@ -79,7 +79,7 @@ def test_ctrl_c_ends_all_ranks_in_the_same_step_and_the_run_goes_on_from_there(t
     with running(Ranks(*OPTIONS, *LONG, cwd=tmp_path)) as ranks:
         wait_checkpoint(tmp_path / "run", 2)
         ranks.signal(1, signal.SIGINT)
-        assert ranks.wait() == [130, 130], ranks.output(0) + ranks.output(1)
+        assert ranks.wait() == [130, 0], ranks.output(0) + ranks.output(1)
     record = read_run(tmp_path / "run")
     assert record.status == "interrupted"
     first, second = record.ranks
@@ -87,7 +87,7 @@ def test_ctrl_c_ends_all_ranks_in_the_same_step_and_the_run_goes_on_from_there(t
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
         wait_checkpoint(tmp_path / "run", 2, wait_checkpoint(tmp_path / "run", 2) + 3)
         ranks.signal(0, signal.SIGINT)
-        assert ranks.wait() == [130, 130], ranks.output(0) + ranks.output(1)
+        assert ranks.wait() == [130, 0], ranks.output(0) + ranks.output(1)
     assert read_run(tmp_path / "run").ranks[0].local_steps > first.local_steps
 
 

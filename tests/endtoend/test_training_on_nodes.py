@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import os
 import signal
-from unittest.mock import ANY, MagicMock
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 
-from lasgd.library.run_folder.progress import read_progress
-from lasgd.library.run_folder.records import read_metrics, read_run
-from lasgd.recipe import intra_node_ddp
+from lasgd.library.run_folder.records import read_lines, read_run
+from lasgd.recipe import rank
+from lasgd.recipe.settings import TrainSettings
+from run_states import read_progress
 from training_runs import (
     Command,
     Ranks,
     finished,
     running,
-    wait_checkpoint,
     wait_until,
 )
 from wide_model import WIDE
@@ -46,13 +46,12 @@ def test_on_gpus_nccl_connects_only_the_ranks_of_a_node(monkeypatch):
     distributed, model = MagicMock(ProcessGroup=MagicMock), MagicMock()
     distributed.new_subgroups.return_value = MagicMock(), []
     model.parameters.return_value = iter([MagicMock(device=torch.device("cuda"))])
-    monkeypatch.setattr(intra_node_ddp, "dist", distributed)
-    monkeypatch.setattr(torch.cuda, "get_device_properties", MagicMock())
-    for name in ("_wait_check_gpus", "wait_rendezvous", "DeviceMesh", "DistributedDataParallel"):
-        monkeypatch.setattr(intra_node_ddp, name, MagicMock())
-    intra_node_ddp.wait_node_ddp(model, 2, MagicMock(rank=0, world_size=8), 1.0)
+    monkeypatch.setattr(rank, "dist", distributed)
+    for name in ("DeviceMesh", "DistributedDataParallel"):
+        monkeypatch.setattr(rank, name, MagicMock())
+    rank._wrap_in_node(model, TrainSettings(ranks=8, nodes=2))
     assert distributed.init_process_group.call_args.args == ("gloo",)
-    distributed.new_subgroups.assert_called_once_with(4, timeout=ANY, backend="nccl")
+    distributed.new_subgroups.assert_called_once_with(4, backend="nccl")
 
 
 @pytest.mark.slow
@@ -60,27 +59,24 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     out = tmp_path / "run"
     slow = ("--condition", "step=200ms", "--checkpoints", "10")
     with running(Command(*SMALL, *slow, "--out", "run", cwd=tmp_path)) as first:
-        wait_checkpoint(out, 2, 2)
+        wait_until(lambda: any(line["progress"] > 0.2 for line in read_progress(out)), "a fifth")
         first.signal(signal.SIGINT)
         assert first.wait() == 130, first.err
     with running(
-        Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, LASGD_LIGHTHOUSE="ignored:1")
+        Ranks("--resume", "run", *WIDE, "--elastic=false", cwd=tmp_path, world_size=4)
     ) as ranks:
         assert ranks.wait() == [0] * 4, ranks.output(0) + ranks.output(3)
     run = finished(out)
     assert run.settings["nodes"] == 2
     assert run.resumed_from_samples and 0 < run.resumed_from_samples < SAMPLES
-    assert [rank.rank for rank in run.ranks] == [0, 1, 2, 3]
+    assert [node.rank for node in run.ranks] == [0, 2]
     assert (
         SAMPLES
         <= run.samples
         == sum(run.counted.values())
-        <= sum(rank.samples for rank in run.ranks)
+        <= sum(node.samples for node in run.ranks)
     )
-    assert run.ranks[0].local_steps == run.ranks[1].local_steps, (
-        "the ranks of a node take the same steps"
-    )
-    assert len(read_metrics(out / "metrics.jsonl")) >= 3
+    assert len(read_lines(out / "metrics.jsonl")) >= 3
     assert run.final is not None and run.final.top1 > 0.5, "such runs end at 0.84 to 0.88"
 
 
@@ -90,7 +86,7 @@ def test_an_elastic_node_is_replaced_when_one_of_its_ranks_is_killed(tmp_path):
 
     def replacement_trains() -> bool:
         tables = [line["ranks"] for line in read_progress(out) if "ranks" in line]
-        return any(table["rank"] == [2, 4] and table["local_steps"][1] for table in tables)
+        return any([row["rank"] for row in rows if row["local_steps"]] == [2, 4] for rows in tables)
 
     options = (
         "--ranks",
@@ -110,5 +106,5 @@ def test_an_elastic_node_is_replaced_when_one_of_its_ranks_is_killed(tmp_path):
         assert command.wait() == 130, command.err
     run = read_run(out)
     assert [(event.rank, event.what) for event in run.members] == [(0, "gone"), (4, "joined")]
-    assert [rank.rank for rank in run.ranks] == [0, 2, 4]
-    assert any("rank 4 replaces it" in note for note in run.notes)
+    assert [node.rank for node in run.ranks] == [2, 4]
+    assert "rank 4 replaces it" in command.out

@@ -20,8 +20,8 @@ import pytest
 from PIL import Image
 
 from lasgd.commands.app import main
-from lasgd.library.run_folder.progress import read_progress
 from portable_processes import LIKE_MACOS, started, wait_gone
+from run_states import read_progress
 
 pytestmark = [
     pytest.mark.processes,

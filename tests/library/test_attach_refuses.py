@@ -50,7 +50,6 @@ def attach_all(models, **options):
         ("timeout_s", float("inf"), "timeout_s .* got inf"),
         ("timeout_s", 1e15, "timeout_s should be a number from 0.001 to 2,592,000"),
         ("start_timeout_s", 1e-6, "start_timeout_s .* got 1e-06"),
-        ("evaluations", -1, "evaluations should be an integer of at least 0, got -1"),
         ("checkpoints", 0.5, "checkpoints .* got 0.5"),
         ("algorithm", "lasdg", "Did you mean 'lasgd'"),
         ("algorithm", None, "algorithm None is not known"),
@@ -165,9 +164,7 @@ def test_a_model_with_one_tensor_less_is_told_so():
     assert "nothing more on rank 1" in str(errors[0])
 
 
-@pytest.mark.parametrize(
-    "option", ["samples", "steps_per_round", "fragments", "evaluations", "checkpoints"]
-)
+@pytest.mark.parametrize("option", ["samples", "steps_per_round", "fragments", "checkpoints"])
 def test_settings_that_differ_are_refused_on_all_ranks(option):
     errors = attach_all(
         [nn.Linear(1, 1) for _ in range(3)], **{option: lambda r: 7 if r == 1 else 5}

@@ -48,6 +48,13 @@ def copy(run, tmp_path):
     return shutil.copytree(run, tmp_path / "copy")
 
 
+def predict_with_errors(capsys, *arguments) -> tuple[list[dict], list[str]]:
+    capsys.readouterr()
+    assert main(["predict", *map(str, arguments), "--json"]) == 1
+    out, err = capsys.readouterr()
+    return json.loads(out), err.splitlines()
+
+
 def edit(path, **changes):
     path.write_text(json.dumps(json.loads(path.read_text()) | changes))
 
@@ -72,9 +79,7 @@ def test_a_run_on_class_folders_states_its_data_and_is_evaluated_on_the_held_out
     run = train(tmp_path, data / "val", "--model", "cnn4", "--image-size", "16", "--mirror=false")
     said, record = capsys.readouterr().out, read_run(run)
     assert "24 images for training and 6 held out for validation" in said
-    assert f"augmentation: {record.augmentation}\n" in said and record.augmentation.endswith(
-        "no mirroring"
-    )
+    assert "no mirroring" in said
     for options in ([], ["--data", data / "val"]):
         result = run_json(capsys, "evaluate", run, "--workers", 0, *options)
         assert (result["images"], result["loss"]) == (6, pytest.approx(record.final.loss, rel=1e-5))
@@ -85,17 +90,16 @@ def test_the_loaded_model_and_its_transform_reproduce_the_results_of_the_run(run
     assert_reproduces_run(run, data, lambda image: model(transform(image)[None]), model.classes)
 
 
-def test_predict_reproduces_the_top1_of_the_run_and_prints_a_table(run, data, capsys):
+def test_predict_reproduces_the_top1_of_the_run_and_prints_a_line_for_each_image(run, data, capsys):
     rows = run_json(capsys, "predict", run, data / "val", "--top", 9)
     assert sum(Path(row["image"]).parent.name == row["class"] for row in rows) == round(
         30 * read_run(run).final.top1
     )
     assert sum(best["probability"] for best in rows[0]["top"]) == pytest.approx(1)
     assert main(["predict", str(run), rows[0]["image"]]) == 0
-    assert capsys.readouterr().out.split() == [
-        *("image", "class", "probability"),
-        *(rows[0]["image"], rows[0]["class"], f"{rows[0]['probability']:.1%}"),
-    ]
+    best = rows[0]
+    expected = f"{best['image']}: {best['class']} {best['probability']:.1%}\n"
+    assert capsys.readouterr().out == expected
 
 
 @pytest.mark.slow
@@ -140,19 +144,6 @@ def test_classes_that_the_model_does_not_know_are_refused(run, data, tmp_path, c
     assert "not trained on the digits" in refused(capsys, "evaluate", run, "--data", "digits")
 
 
-def test_a_relative_dataset_path_that_leads_to_other_images_is_reported(
-    copy, data, tmp_path, capsys, monkeypatch
-):
-    edit(copy / "run.json", settings=read_run(copy).settings | {"data": "images"})
-    monkeypatch.chdir(tmp_path)
-    assert "give its location with --data" in refused(capsys, "evaluate", copy)
-    other = shutil.copytree(data, tmp_path / "images")
-    assert main(["evaluate", str(copy), "--workers", "0"]) == 0 and not capsys.readouterr().err
-    shutil.copytree(other / "val" / "red", other / "val" / "blue", dirs_exist_ok=True)
-    assert main(["evaluate", str(copy), "--workers", "0"]) == 0
-    assert f"{other} may not be the dataset of the run" in capsys.readouterr().err
-
-
 @pytest.mark.parametrize("folder", [".", "val"])
 def test_a_class_may_be_named_val(copy, data, tmp_path, capsys, folder):
     edit(copy / "classifier.json", classes=["val" if name == "red" else name for name in CLASSES])
@@ -167,12 +158,9 @@ def test_pictures_that_would_start_a_program_or_turn_black_are_refused(run, tmp_
     Image.fromarray(np.full((8, 8), 0.5, np.float32)).save(tmp_path / "1.tif")
     Image.fromarray(np.full((8, 8), 200, np.int32)).save(tmp_path / "2.tif")
     picture("red", 0).save(tmp_path / "3.gif")
-    rows = run_json(capsys, "predict", run, tmp_path, code=1)
-    assert (
-        rows[0]["error"] == "is not an image in a supported format, such as JPEG or PNG"
-        and "class" in rows[3]
-    )
-    assert all("32-bit pixels" in row["error"] for row in rows[1:3])
+    [row], errors = predict_with_errors(capsys, run, tmp_path)
+    assert row["image"].endswith("3.gif") and "not an image in a supported format" in errors[0]
+    assert ["32-bit pixels" in error for error in errors[1:]] == [True, True]
 
 
 def test_a_diverged_model_predicts_nothing(copy, data, capsys):
@@ -180,10 +168,8 @@ def test_a_diverged_model_predicts_nothing(copy, data, capsys):
     safetensors.torch.save_file(
         weights | {"0.weight": weights["0.weight"] * torch.nan}, copy / "model.safetensors"
     )
-    assert all(
-        "not finite" in row["error"]
-        for row in run_json(capsys, "predict", copy, data / "val", code=1)
-    )
+    rows, errors = predict_with_errors(capsys, copy, data / "val")
+    assert not rows and all("not finite" in error for error in errors)
 
 
 def test_a_photo_in_an_unsupported_format_is_named_and_other_files_are_ignored(
@@ -193,11 +179,8 @@ def test_a_photo_in_an_unsupported_format_is_named_and_other_files_are_ignored(
     Image.new("RGB", (8, 8)).save(folder / "a.jpg")
     (folder / "b.HEIC").write_bytes(b"\0\0\0\x18ftypheic")
     (folder / "b.xmp").write_text("metadata")
-    rows = run_json(capsys, "predict", run, folder, code=1)
-    assert {row["image"]: "error" in row for row in rows} == {
-        str(folder / "a.jpg"): False,
-        str(folder / "b.HEIC"): True,
-    }
+    [row], [error] = predict_with_errors(capsys, run, folder)
+    assert row["image"] == str(folder / "a.jpg") and "b.HEIC" in error
 
 
 @pytest.mark.skipif(host.IS_WINDOWS, reason="symbolic links need a privilege")
@@ -213,23 +196,14 @@ def test_linked_folders_are_searched_but_not_in_circles(run, data, tmp_path, cap
     assert len(run_json(capsys, "predict", run, folder)) == 10
 
 
-def test_a_class_name_cannot_add_a_row_to_the_table(copy, data, capsys):
-    edit(copy / "classifier.json", classes=[f"{name}\nother.jpg" for name in CLASSES])
-    assert main(["predict", str(copy), str(data / "val" / "red")]) == 0
-    assert len(capsys.readouterr().out.splitlines()) == 11
-
-
 def test_damaged_pictures_are_named_and_the_others_are_classified(run, data, tmp_path, capsys):
     folder = shutil.copytree(data / "val" / "red", tmp_path / "red")
     (folder / "100.jpg").write_bytes((folder / "100.jpg").read_bytes()[:900])
     (folder / "101.jpg").write_text("text")
-    rows = run_json(capsys, "predict", run, folder, tmp_path / "absent.jpg", code=1)
-    errors = [row["error"] for row in rows if "class" not in row]
-    assert len(rows) == 11 and "truncated" in errors[0]
-    assert errors[1:] == [
-        "is not an image in a supported format, such as JPEG or PNG",
-        "No such file or directory",
-    ]
+    rows, errors = predict_with_errors(capsys, run, folder, tmp_path / "absent.jpg")
+    assert len(rows) == 8
+    for error, reason in zip(errors, ("truncated", "not an image", "No such file"), strict=True):
+        assert reason in error
     result = run_json(capsys, "evaluate", run, "--data", tmp_path, "--workers", 0)
     assert (result["images"], len(result["skipped_images"])) == (8, 2)
 
@@ -260,6 +234,7 @@ def test_a_picture_with_an_exif_orientation_is_upright_in_training_validation_an
         upright.rotate(90).save(
             path, exif=exif, **({"quality": 100, "subsampling": 0} if suffix == "jpg" else {})
         )
+    shutil.copytree(tmp_path / "train" / "red", tmp_path / "train" / "rose")
     data, cropped = open_data(str(tmp_path)), open_data(str(tmp_path), augmentation="crop")
     for pixels, _ in (data.train[0], data.val[0], cropped.train[0]):
         assert np.abs(pixels - np.asarray(upright, int)).max() <= 4  # JPEG is lossy
@@ -281,27 +256,15 @@ def test_damaged_exif_data_is_ignored(run, tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    ("checkpoint", "remedy"), [(True, "lasgd train --resume"), (False, "start it again")]
-)
-def test_an_unfinished_run_is_refused_with_a_remedy(run, tmp_path, capsys, checkpoint, remedy):
-    shutil.copy(run / "settings.json", tmp_path)
-    if checkpoint:
-        (tmp_path / "checkpoints" / "1").mkdir(parents=True)
-        (tmp_path / "checkpoints" / "1" / "rank-0-of-2.pt").touch()
-    message = refused(capsys, "evaluate", tmp_path)
-    assert "has not finished" in message and remedy in message
-
-
-@pytest.mark.parametrize(
     ("damage", "message"),
     [
-        (shutil.rmtree, "is not a folder"),
-        (lambda run: (run / "classifier.json").unlink(), "has no classifier.json"),
+        (shutil.rmtree, "not the folder of a finished run"),
+        (lambda run: (run / "classifier.json").unlink(), "not the folder of a finished run"),
         (lambda run: (run / "classifier.json").write_text("[]"), "is not the classifier.json"),
-        (lambda run: (run / "classifier.json").write_text("[" * 100_000), "nested too deeply"),
+        (lambda run: (run / "classifier.json").write_text("[" * 100_000), "not valid JSON"),
         (lambda run: edit(run / "classifier.json", classes=["one"]), "size mismatch"),
         (lambda run: (run / "model.safetensors").write_text("text"), "cannot be loaded"),
-        (lambda run: (run / "model.safetensors").unlink(), "model.safetensors"),
+        (lambda run: (run / "model.safetensors").unlink(), "not the folder of a finished run"),
     ],
 )
 def test_a_damaged_run_folder_is_refused(copy, data, capsys, damage, message):

@@ -15,7 +15,7 @@ import pytest
 from fake_ranks import FAKE
 from lasgd.emulation import network_namespaces
 from lasgd.launcher.processes.supervisor import ProcessSupervisor
-from lasgd.library.common.errors import ConfigurationError, DataError, LasgdError, PeerError
+from lasgd.library.common.errors import DataError, LasgdError, PeerError
 from lasgd.library.run_folder.records import read_run
 from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.recipe.launch import launch
@@ -54,32 +54,29 @@ def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch)
     assert json.loads((fakes.out / "settings.json").read_text()) == TrainSettings(
         ranks=3
     ).model_dump(mode="json")
-    assert not (fakes.out / "run.json").exists()  # rank 0's to write
 
 
 def test_an_exception_in_one_rank_ends_all_and_is_named_with_its_log(fakes):
     fakes.behave(rank_2="raise", other="wait")
-    with pytest.raises(
-        LasgdError, match=r"rank 2 of 4 failed .* ValueError: boom\nSee .*rank-2\.log$"
-    ) as caught:
+    with pytest.raises(LasgdError, match=r"rank 2 failed: boom\nSee .*rank-2\.log$") as caught:
         fakes.launch(4)
     for line in fakes.lines(4).values():
         assert "interrupted" not in line.rest()
     assert "boom" in (fakes.out / "logs" / "rank-2.log").read_text()
     run = read_run(fakes.out)
     assert run.status == "failed"
-    assert run.error == str(caught.value).splitlines()[0]
+    assert run.error == str(caught.value)
 
 
 def test_an_error_of_our_own_keeps_its_class_and_its_message(fakes):
     fakes.behave(rank_1="raise ours", other="wait")
-    with pytest.raises(DataError, match=r"^rank 1 of 2: a folder is missing\.\nSee "):
+    with pytest.raises(DataError, match=r"^rank 1: a folder is missing\.\nSee "):
         fakes.launch(2)
 
 
 def test_a_killed_rank_ends_all_and_its_signal_is_named(fakes):
     fakes.behave(rank_1="killed", other="wait")
-    with pytest.raises(LasgdError, match=f"rank 1 of 2 {KILLED}"):
+    with pytest.raises(LasgdError, match=f"rank 1 {KILLED}"):
         fakes.launch(2)
     for line in fakes.lines(2).values():
         line.rest()
@@ -88,31 +85,9 @@ def test_a_killed_rank_ends_all_and_its_signal_is_named(fakes):
 
 def test_an_exit_code_without_a_reason_points_to_the_log(fakes):
     fakes.behave(rank_1="code", other="wait")
-    with pytest.raises(LasgdError, match=r"(?s)rank 1 of 2 exited with code 3 .*rank-1\.log"):
+    with pytest.raises(LasgdError, match=r"(?s)rank 1 exited with code 3.*rank-1\.log"):
         fakes.launch(2)
     assert "some last words" in (fakes.out / "logs" / "rank-1.log").read_text()
-
-
-def make_checkpoint(out: Path, world_size: int) -> None:
-    cut = out / "checkpoints" / "000001"
-    cut.mkdir(parents=True)
-    for rank in range(world_size):
-        (cut / f"rank-{rank}-of-{world_size}.pt").touch()
-
-
-def test_a_failed_run_with_a_checkpoint_says_how_to_resume(fakes):
-    make_checkpoint(fakes.out, 2)
-    fakes.behave(rank_1="raise", other="wait")
-    with pytest.raises(LasgdError, match=r"resume with: lasgd train --resume .*out\W?$"):
-        fakes.launch(2)
-
-
-def test_a_checkpoint_that_cannot_be_resumed_is_not_suggested(fakes):
-    make_checkpoint(fakes.out, 2)
-    fakes.behave(rank_1="refuse", other="wait")
-    with pytest.raises(ConfigurationError, match="cannot be read") as caught:
-        launch(TrainSettings(ranks=2), fakes.out, fakes.out, command=FAKE)
-    assert "resume with" not in str(caught.value)
 
 
 @pytest.mark.posix  # the fake rank forks
@@ -127,14 +102,14 @@ def test_the_workers_of_a_killed_rank_are_killed_too(fakes):
 @pytest.mark.slow
 def test_the_culprit_is_named_and_not_the_rank_that_only_blamed_a_peer_first(fakes):
     fakes.behave(rank_0="blame", rank_1="raise after the blame", other="wait")
-    with pytest.raises(LasgdError, match=r"rank 1 of 3 failed .* ValueError: boom"):
+    with pytest.raises(LasgdError, match=r"rank 1 failed: boom"):
         fakes.launch(3)
 
 
 @pytest.mark.slow
 def test_where_all_only_blame_a_peer_the_blame_is_the_error(fakes):
     fakes.behave(rank_1="blame", other="wait")
-    with pytest.raises(PeerError, match="rank 1 of 2: somebody is silent"):
+    with pytest.raises(PeerError, match="somebody is silent"):
         fakes.launch(2)
 
 
@@ -146,7 +121,7 @@ def test_a_rank_that_ignores_sigterm_is_killed_after_the_grace_period(fakes):
         os.kill(lines["1"].pid, signal.SIGKILL)
         assert lines["0"].rest() == ["terminated"]
         assert parent.wait(30) == 1
-    assert "rank 1 of 2 was killed by SIGKILL" in parent.err
+    assert "rank 1 was killed by SIGKILL" in parent.err
 
 
 def test_ctrl_c_reaches_every_rank_exactly_once_and_waits_for_the_clean_end(fakes):
@@ -237,32 +212,7 @@ def test_a_failure_leaves_what_rank_0_wrote_in_run_json_and_adds_the_cause(fakes
         fakes.launch(2)
     run = read_run(fakes.out)
     assert run.samples == 77
-    assert "ValueError: boom" in (run.error or "")
-
-
-@pytest.mark.parametrize("status", ["finished", "interrupted", "failed"])
-def test_a_resumption_that_fails_takes_nothing_away_from_what_was_reached(fakes, status):
-    fakes.behave(rank_1="raise", other="wait")
-    fakes.out.mkdir()
-    earlier = {
-        "status": status,
-        "algorithm": "lasgd",
-        "condition": "fast",
-        "settings": {},
-        "environment": {},
-    }
-    earlier |= {"world_size": 2, "samples": 77, "final": {"top1": 0.9, "top5": 1.0, "loss": 0.3}}
-    (fakes.out / "run.json").write_text(json.dumps(earlier))
-    before = read_run(fakes.out)
-    with pytest.raises(LasgdError):
-        fakes.launch(2)
-    run = read_run(fakes.out)
-    assert (run.samples, run.final) == (77, before.final)
-    if status == "finished":
-        assert run == before
-    else:
-        assert run.status == "failed"
-        assert "ValueError: boom" in (run.error or "")
+    assert "rank 1 failed: boom" in (run.error or "")
 
 
 class FakeNetwork:
@@ -302,7 +252,7 @@ def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
         launch(
             TrainSettings(ranks=2, condition="link=20mbit"),
             fakes.out,
-            fakes.out / "a",
+            resumes=True,
             command=FAKE,
         )
         == 0
@@ -313,10 +263,9 @@ def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
         assert float(line.environment["RATE"]) == 2.5e6
         assert line.argv == [
             str(fakes.out),
-            "--resume",
-            str(fakes.out / "a"),
             "--link-emulation",
             "namespaces",
+            "--resume",
         ]
 
 
@@ -325,10 +274,8 @@ def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_th
 ):
     use_network(monkeypatch, "not root")
     fakes.behave(other="end")
-    assert (
-        launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, None, command=FAKE) == 0
-    )
-    assert [line.argv[-1] for line in fakes.lines(2).values()] == ["user space"] * 2
+    assert launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, command=FAKE) == 0
+    assert [line.argv[2] for line in fakes.lines(2).values()] == ["user space"] * 2
     assert capfd.readouterr().err.count("not root") == 1
 
 
@@ -360,7 +307,7 @@ from pathlib import Path
 from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
 command = ("-m", "lasgd.launcher.processes.rank_process", "rendezvous_rank")
-sys.exit(launch(TrainSettings(ranks=2, condition=sys.argv[1]), Path("out"), None, command=command))
+sys.exit(launch(TrainSettings(ranks=2, condition=sys.argv[1]), Path("out"), command=command))
 """
 
 

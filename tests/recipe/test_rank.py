@@ -1,27 +1,66 @@
-"""The process of a rank, from its start to its end."""
+"""The training script, as a single rank in this process."""
 
 from __future__ import annotations
 
-import signal
-from pathlib import Path
-from types import SimpleNamespace
+import shutil
 
 import pytest
+from pictures import make_dataset
 
-from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
-from lasgd.recipe import rank
+import lasgd
+from lasgd.library.run_folder.lock import prepare_run_folder
+from lasgd.library.run_folder.records import read_lines, read_run
+from lasgd.recipe import local_step, rank
 from lasgd.recipe.settings import TrainSettings
 
+pytestmark = pytest.mark.usefixtures("one_thread")
 
-@pytest.mark.posix  # signal masks
-def test_ctrl_c_does_not_kill_a_rank_that_is_done_while_others_still_write(monkeypatch, tmp_path):
-    run = SimpleNamespace(stop=lambda: None, train=lambda: None, finish=lambda: 0)
-    monkeypatch.setattr(rank, "RankTrainingRun", lambda *_: run)
-    monkeypatch.setenv("RANK", "1")
-    monkeypatch.setenv(SUPERVISOR_PID_VARIABLE, "1")
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    try:
-        assert rank.run_rank(TrainSettings(), Path(tmp_path), None, "none") == 0
-        assert signal.SIGINT in signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+@pytest.fixture
+def one_thread(monkeypatch):
+    monkeypatch.setattr("lasgd.recipe.evaluation.usable_cores", lambda: 1)
+
+
+def run(out, resumes=False, **changes) -> int:
+    values = {"model": "cnn4", "ranks": 1, "workers": 0, "batch_size": 8, "samples": 160} | changes
+    with prepare_run_folder(out, resumes):
+        return rank.run_rank(TrainSettings(**values), out, resumes, "none")
+
+
+@pytest.mark.parametrize("algorithm", ["local_sgd", "diloco"])
+def test_the_learning_curve_has_a_point_for_each_part_of_the_budget(tmp_path, algorithm):
+    assert run(tmp_path, algorithm=algorithm, evaluations=4, checkpoints=0) == 0
+    lines = read_lines(tmp_path / "metrics.jsonl")
+    assert [line["samples"] for line in lines] == [40, 80, 120, 160]
+    assert lines[-1]["top1"] == read_run(tmp_path).final.top1
+    assert not (tmp_path / "snapshots").exists() and not (tmp_path / "checkpoints").exists()
+
+
+def test_a_run_resumes_only_with_the_same_images(tmp_path, monkeypatch):
+    images = make_dataset(tmp_path / "images")
+    options = {"data": str(images), "image_size": 16, "algorithm": "local_sgd"}
+    step = local_step.step_optimizer
+
+    def step_and_stop(optimizer, settings, progress):
+        step(optimizer, settings, progress)
+        if progress > 0.3:
+            attached[0].stop()
+
+    attached = []
+    train = rank.train
+    with monkeypatch.context() as patch:
+        patch.setattr(rank, "train", lambda *args: attached.append(args[1]) or train(*args))
+        patch.setattr(local_step, "step_optimizer", step_and_stop)
+        assert run(tmp_path / "run", **options) == 130
+
+    extra = shutil.copy(images / "val" / "red" / "100.jpg", images / "val" / "red" / "new.jpg")
+    with pytest.raises(lasgd.ConfigurationError, match="saved with the validation images='30 "):
+        run(tmp_path / "run", resumes=True, **options)
+    extra.unlink()
+    assert run(tmp_path / "run", resumes=True, **options) == 0
+    assert 0 < read_run(tmp_path / "run").resumed_from_samples < 160
+
+
+def test_a_run_without_a_checkpoint_does_not_silently_start_again(tmp_path):
+    with pytest.raises(lasgd.ConfigurationError, match="no host has a checkpoint"):
+        run(tmp_path, resumes=True)

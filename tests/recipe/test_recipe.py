@@ -11,7 +11,6 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe import local_step
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.models import build_model
-from lasgd.recipe.moving_average import MovingAverage
 from lasgd.recipe.presets import IMAGENET, resolve_preset
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.setup import make_model, make_optimizer
@@ -63,35 +62,6 @@ def test_biases_and_norms_are_not_decayed_if_so_asked():
     }
     assert {p.dim() > 1: decay[id(p)] for p in model.parameters()} == {True: 0.1, False: 0.0}
     assert len(make_optimizer(TrainSettings(), model).param_groups) == 1
-
-
-def test_a_moving_average_follows_the_model_and_goes_on_from_its_state():
-    model = nn.Linear(1, 1, bias=False)
-    nn.init.ones_(model.weight)
-    average = MovingAverage(model, 0.1)
-    average.update()
-    model.weight.data.fill_(2.0)
-    average.update()
-    assert average.model.weight.item() == pytest.approx(0.1 * 1 + 0.9 * 2)
-    another = MovingAverage(model, 0.1)
-    another.load_state_dict(average.state_dict())
-    another.update()
-    assert another.model.weight.item() == pytest.approx(0.1 * 1.9 + 0.9 * 2)
-
-
-def test_a_moving_average_soon_forgets_where_training_began_and_what_was_no_number():
-    model = nn.Sequential(nn.Linear(1, 1, bias=False), nn.BatchNorm1d(1))
-    average = MovingAverage(model, 0.9999)
-    weight = next(average.model.parameters())
-    for step in range(1000):
-        model[0].weight.data.fill_(100.0 if step < 10 else 1.0)
-        average.update()
-    assert weight.item() == pytest.approx(1.0, abs=1e-3)
-    model[0].weight.data.fill_(torch.nan)
-    average.update()
-    model[0].weight.data.fill_(2.0)
-    average.reset_to_model()
-    assert weight.item() == 2.0
 
 
 def test_resnet50_has_the_published_number_of_parameters():

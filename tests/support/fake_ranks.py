@@ -149,7 +149,6 @@ class Fakes:
         return launch(
             TrainSettings(ranks=world_size, **settings),
             self.out,
-            None,
             command=FAKE,
         )
 
@@ -166,7 +165,7 @@ class Fakes:
             "from lasgd.recipe.settings import TrainSettings\n"
             f"supervisor.GRACE_S = {grace_s}\n"
             f"settings = TrainSettings(ranks={world_size}, elastic={elastic})\n"
-            f"try: code = launch(settings, Path({str(self.out)!r}), None, command={FAKE!r})\n"
+            f"try: code = launch(settings, Path({str(self.out)!r}), command={FAKE!r})\n"
             "except LasgdError as error: print(error, file=sys.stderr); code = 1\n"
             "sys.exit(code)\n"
         )

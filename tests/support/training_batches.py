@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
-from itertools import count
+from collections.abc import Generator
 
-from lasgd.recipe.data.batches import Batch, ShardBatchDataset, prefetch_factor
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from lasgd.lab.simulator.batches import ShardBatches
+from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.data.dataset import ImageSplits
-from lasgd.recipe.data.loader import RestartingDataLoader
+
+
+class _Shard(IterableDataset):
+    def __init__(self, batches: ShardBatches, rank: int):
+        self._batches = batches
+        self._rank = rank
+
+    def __iter__(self) -> Generator[Batch, None, None]:
+        while True:
+            yield self._batches.take(self._rank)
 
 
 def training_batches(
     data: ImageSplits, *, seed: int, batch_size: int, workers: int, rank: int = 0, ranks: int = 1
-) -> RestartingDataLoader[Batch]:
-    """Returns an endless iterator over the fixed shard of `rank`, for loops without averaging.
-
-    Close it after use.
-    """
-    dataset = ShardBatchDataset(data, seed, batch_size, ranks)
-    indices = ((rank, step) for step in count())
-    return RestartingDataLoader(dataset, indices, workers, prefetch_factor(data, batch_size))
+) -> Generator[Batch, None, None]:
+    """Yields the fixed shard of `rank` endlessly. At most one worker process loads it."""
+    shard = _Shard(ShardBatches(data, seed, batch_size, ranks), rank)
+    yield from DataLoader(
+        shard, batch_size=None, num_workers=min(1, workers), generator=torch.Generator()
+    )

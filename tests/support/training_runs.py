@@ -216,16 +216,19 @@ def positions(folder: Path, rank: int) -> list[list[int]]:
 
 def record_positions(rank: int) -> None:
     """Patches the trainer in a rank process to log the image indices of every batch."""
-    from lasgd.recipe.loop import TrainingLoop
+    import torch
 
-    step = TrainingLoop._local_step
+    from lasgd.recipe.data.batches import Batch
 
-    def recording_step(self: TrainingLoop, batch: Any) -> Any:
-        with open(f"positions-{rank}.txt", "a") as file:
-            file.write(f"{list(batch.indices)}\n")
-        return step(self, batch)
+    to_device = Batch.on
 
-    TrainingLoop._local_step = recording_step  # type: ignore[method-assign]
+    def recording(batch: Batch, device: Any) -> Any:
+        if torch.is_grad_enabled():  # unlike in the evaluation
+            with open(f"positions-{rank}.txt", "a") as file:
+                file.write(f"{list(batch.indices)}\n")
+        return to_device(batch, device)
+
+    Batch.on = recording  # type: ignore[method-assign]
 
 
 @contextlib.contextmanager

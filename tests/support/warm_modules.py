@@ -10,7 +10,6 @@ NAMES = [
     "lasgd.recipe.rank",
     "lasgd.recipe.launch",
     "lasgd.library.communication.network.authentication",
-    "lasgd.library.core.stability_analysis",
     "torch._dynamo",
     "torch.profiler._cupti_monitor",
     "kornia.augmentation",

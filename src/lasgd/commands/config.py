@@ -139,22 +139,11 @@ def read_resumed_settings(folder: Path) -> TrainSettings:
 
     Raises ConfigurationError if the run cannot be resumed.
     """
-    if not folder.is_dir():
-        raise ConfigurationError(f"--resume: {folder} is not a folder.")
     path = folder / "settings.json"
-    try:
-        values = read_json(path)
-        if not isinstance(values, dict):
-            raise ConfigurationError(f"{path} does not contain settings.")
-        # Only SimulationSettings has these two fields.
-        if {"network", "compute"} <= values.keys():
-            raise ConfigurationError(
-                f"the run in {folder} was simulated, and a simulation cannot be resumed. Start a "
-                "new one with lasgd simulate."
-            )
-        return validate_settings(check_keys(values, f"{path}: setting"))
-    except ConfigurationError as error:
-        raise ConfigurationError(f"--resume: {error}") from error
+    values = read_json(path)
+    if not isinstance(values, dict) or not values.keys() <= TrainSettings.model_fields.keys():
+        raise ConfigurationError(f"--resume: {path} is not from this version of lasgd train.")
+    return validate_settings(values)
 
 
 def validate_settings(

@@ -25,8 +25,8 @@ _FIELDS_BY_GROUP = (
     (CLUSTER, "network compute"),
     (DATA, "image_size augmentation mirror workers norm"),
     (OPTIMIZER, "momentum weight_decay decay_biases label_smoothing warmup"),
-    (OUTPUT, "ema evaluations checkpoints checkpoint_every_s"),
-    (HARDWARE, "device nodes within_node precision channels_last compile averages_on"),
+    (OUTPUT, "evaluations checkpoints checkpoint_every_s"),
+    (HARDWARE, "device nodes precision channels_last compile averages_on"),
     (ELASTIC, "elastic max_restarts timeout_s start_timeout_s"),
     (AVERAGING, "wire fragments steps_per_round outer_momentum boost"),
     (

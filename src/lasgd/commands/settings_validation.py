@@ -22,11 +22,11 @@ def check_settings(
     settings.condition.check(settings.world_size)
     links = settings.condition.links(settings.replicas)
 
-    from lasgd.recipe.setup import budget, make_algorithm
+    require_torch()
+    from lasgd.lab.simulator.recipe_run import make_algorithm
+    from lasgd.recipe.setup import averaging_config
 
-    if settings.samples is not None:
-        # A budget in samples can be validated without opening the dataset.
-        budget(settings, None)
+    averaging_config(settings)  # which checks its values
     _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
     if launcher == "torchrun" and settings.condition.needs_namespaces:
         raise ConfigurationError(
@@ -62,7 +62,6 @@ def check_data_and_model(settings: TrainSettings) -> str:
     This also unpacks a dataset archive and downloads pretrained weights. Returns the description of
     the data to print. Raises ConfigurationError or DataError.
     """
-    require_torch()
     from lasgd.library.common.devices import resolve_device_type
     from lasgd.recipe.models import BUILT_IN, build_model, check_model
     from lasgd.recipe.setup import open_dataset

@@ -38,7 +38,7 @@ def simulate(
     resolved = collapse_nodes(resolved.model_copy(update={"ranks": resolved.world_size}))
     data_description = check_simulation(resolved)
     out = out or new_run_path(run_name(resolved))
-    with prepare_run_folder(out, None):
+    with prepare_run_folder(out):
         print_line(
             f"simulating {resolved.algorithm} on "
             f"{format_count(resolved.world_size, 'virtual rank')}, "

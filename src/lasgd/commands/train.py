@@ -25,19 +25,17 @@ from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import LighthouseOptions
 from lasgd.launcher.processes.rank_process import record_error
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
-from lasgd.library.common.errors import ConfigurationError, LasgdError, format_count
-from lasgd.library.common.rank_state_file import INTERRUPTED
+from lasgd.library.common.errors import ConfigurationError, format_count
 from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.run_folder.extension import reopen_finished
-from lasgd.library.run_folder.lock import new_run_path, prepare_run_folder
+from lasgd.library.run_folder.lock import check_unused, new_run_path, prepare_run_folder
 from lasgd.library.run_folder.records import (
-    LinkEmulation,
     has_checkpoint,
     is_finished,
     write_json_atomically,
-    write_unfinished,
 )
-from lasgd.recipe.settings import BUDGETS, TrainSettings, resume_options, run_name
+from lasgd.recipe.display.summary import print_summary
+from lasgd.recipe.settings import TrainSettings, resume_options, run_name
 
 HELP = (
     "Train an image classifier on several ranks, none of which waits for another.\n\nA rank is a "
@@ -67,59 +65,78 @@ def train(
         trackers: Experiment trackers to log metrics to, separated by commas: tensorboard, wandb.
         join: Invitation to an elastic run, or a file that holds it. Default: $LASGD_INVITATION.
     """
-    stored = None if resume is None else read_resumed_settings(resume)
     torchrun_size, rank = _read_torchrun_environment(os.environ)
     if "LASGD_MACHINE" in os.environ:  # set by `lasgd run` for its ranks
         raise ConfigurationError(
             "lasgd train starts its own ranks. Instead of lasgd run, use its --machines or --join"
         )
+    if resume is not None and out not in (None, resume):
+        raise ConfigurationError(
+            "--resume continues in its own folder. Omit --out, or copy the folder."
+        )
+    if rank is not None and out is None and resume is None:
+        raise ConfigurationError(
+            "under torchrun all ranks need the same run folder: give --out DIR."
+        )
     address = None if lighthouse is None else lighthouse.address
     rendezvous = Invitation.wait_given(join, address) or lighthouse
 
     # Resolve and check everything before any file is written.
+    stored = None if resume is None else read_resumed_settings(resume)
     settings = resolve_settings(settings, stored, preset=preset, joins=rendezvous is not None)
     if rendezvous is not None:
         settings = settings.model_copy(update={"elastic": True})
     settings = _resolve_ranks(settings, stored, torchrun_size)
-    # Without torchrun, variables such as LOCAL_WORLD_SIZE do not describe this run.
-    environment = {} if rank is None else os.environ
-    settings = resolve_nodes(settings, environment, resumes=stored is not None)
-    launcher = "local" if rank is None else "torchrun"
-    check_settings(settings, launcher)
+    local_ranks = torchrun_size and int(os.environ.get("LOCAL_WORLD_SIZE") or torchrun_size)
+    settings = resolve_nodes(settings, local_ranks)
+    check_settings(settings, "local" if rank is None else "torchrun")
     tracker_names = _parse_trackers(trackers)
-    data_description = None
-    if rank is None:
-        # Under torchrun, each rank does this when it starts.
-        data_description = check_data_and_model(settings)
-    elif out is None and resume is None:
-        raise ConfigurationError(
-            "under torchrun all ranks need the same run folder: give --out DIR."
-        )
-
     out = out or resume or new_run_path(run_name(settings))
-    owns_folder = rank in (None, 0)
-    local_ranks = int(environment.get("LOCAL_WORLD_SIZE") or settings.world_size)
-    is_multi_host = local_ranks < settings.world_size
-    extends = _extends_budget(stored, settings)
+    extends = stored is not None and stored.budget != settings.budget
+    if resume is not None:
+        is_multi_host = rendezvous is not None or local_ranks != torchrun_size
+        _check_resumable(resume, extends, is_multi_host)
+    elif has_checkpoint(out):  # from which `attach` would resume, also on another host
+        check_unused(out)
+
     with contextlib.ExitStack() as stack:
-        if owns_folder:
-            stack.enter_context(prepare_run_folder(out, resume, is_multi_host, extends))
-            print_line(_describe_run(settings, out))
         stack.enter_context(fail_safe_output())
-        if data_description:
-            print_line(data_description)
-        # Every host may have a run folder of its own, so one process per host prepares it.
-        if extends and environment.get("LOCAL_RANK", "0") == "0":
-            assert stored is not None and resume is not None
-            _prepare_extension(stored, settings, resume, out)
+        if not rank:
+            description = check_data_and_model(settings)
+            stack.enter_context(prepare_run_folder(out, resumes=resume is not None))
+            print_line(f"{_describe_run(settings, out)}\n{description}")
         stack.enter_context(report_unexpected_errors(out))
-        if rank is None:
-            code = _launch_ranks(settings, out, resume, tracker_names, rendezvous)
-        else:
-            code = _run_one_rank(settings, out, resume, rank=rank, trackers=tracker_names)
-        if code == INTERRUPTED and owns_folder:
-            print_error(_resume_hint(resume_options(settings, out), out, is_multi_host))
+        subfolder = reopen_finished(out) if extends else None
+        if subfolder:
+            print_line(f"extending the run; its finished model is kept in {subfolder}")
+        # Ctrl-C must remove an emulated network and restore the cursor.
+        stack.enter_context(raise_on_sigint())
+        try:
+            if rank is None:
+                from lasgd.recipe.launch import launch
+
+                code = launch(settings, out, bool(resume), trackers=tracker_names, join=rendezvous)
+            else:
+                code = _run_one_rank(settings, out, bool(resume), rank, tracker_names)
+        finally:
+            if not rank and has_checkpoint(out) and not is_finished(out):
+                print_error(
+                    f"the run can continue with: lasgd train {resume_options(settings, out)}"
+                )
         return code
+
+
+def _check_resumable(folder: Path, extends: bool, is_multi_host: bool) -> None:
+    if is_finished(folder) and not extends:
+        raise ConfigurationError(
+            f"--resume: the run in {folder} is finished. To train longer, add a larger total of "
+            "--epochs, --samples or --seconds."
+        )
+    # With several hosts, another one may send the checkpoint.
+    if not is_multi_host and not has_checkpoint(folder):
+        raise ConfigurationError(
+            f"--resume: {folder} holds no checkpoint to continue from. Start a new run."
+        )
 
 
 def _parse_trackers(text: str) -> tuple[str, ...]:
@@ -132,13 +149,6 @@ def _parse_trackers(text: str) -> tuple[str, ...]:
     return names
 
 
-def _extends_budget(stored: TrainSettings | None, settings: TrainSettings) -> bool:
-    """Returns whether a resumed run has been given a new budget."""
-    if stored is None:
-        return False
-    return any(getattr(stored, name) != getattr(settings, name) for name in BUDGETS)
-
-
 def _describe_run(settings: TrainSettings, out: Path) -> str:
     ranks = format_count(settings.world_size, "rank")
     if settings.nodes is not None:
@@ -147,37 +157,6 @@ def _describe_run(settings: TrainSettings, out: Path) -> str:
         f"training {settings.model} on {settings.data} with {settings.algorithm}: {ranks}, "
         f"condition {settings.condition}; results go to {out}"
     )
-
-
-def _launch_ranks(
-    settings: TrainSettings,
-    out: Path,
-    resume: Path | None,
-    trackers: tuple[str, ...],
-    rendezvous: Invitation | LighthouseOptions | None,
-) -> int:
-    """Starts and supervises this machine's ranks, and returns the exit code."""
-    from lasgd.recipe.launch import launch
-
-    # Ctrl-C must remove an emulated network even while no supervisor is running.
-    with raise_on_sigint():
-        code = launch(settings, out, resume, trackers=trackers, join=rendezvous)
-    if code == INTERRUPTED and is_finished(out):  # Ctrl-C came after the end of the run
-        return 0
-    return code
-
-
-def _prepare_extension(
-    stored: TrainSettings, settings: TrainSettings, resume: Path, out: Path
-) -> None:
-    """Prints how the run in `resume` is extended, and keeps a finished model that is in `out`."""
-    from lasgd.recipe.resume import describe_extension  # imports torch
-
-    print_line(describe_extension(stored, settings, is_finished(resume)))
-    if out.exists() and out.samefile(resume):
-        subfolder = reopen_finished(out)
-        if subfolder:
-            print_line(f"the finished model is kept in {subfolder}")
 
 
 def _resolve_ranks(
@@ -218,44 +197,24 @@ def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | No
 
 
 def _run_one_rank(
-    settings: TrainSettings, out: Path, resume: Path | None, *, rank: int, trackers: Sequence[str]
+    settings: TrainSettings, out: Path, resumes: bool, rank: int, trackers: Sequence[str]
 ) -> int:
     """Runs this process as one of torchrun's ranks, and returns the exit code."""
-    # Network namespaces would have to be created by the process that starts the ranks.
-    emulation: LinkEmulation = "none"
-    if settings.condition.link is not None:
-        emulation = "user space"
-    stored = settings.model_dump(mode="json")
-    try:
-        if rank == 0:
-            write_json_atomically(out / "settings.json", stored)
-        from lasgd.recipe.rank import run_rank
+    from lasgd.recipe.launch import complete_record
+    from lasgd.recipe.rank import run_rank
 
-        # Ctrl-C must remove a partially unpacked archive and restore the cursor.
-        with raise_on_sigint():
-            return run_rank(settings, out, resume, emulation, trackers)
+    # Network namespaces would have to be created by the process that starts the ranks.
+    emulation = "none" if settings.condition.link is None else "user space"
+    if rank == 0:
+        write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
+    try:
+        code = run_rank(settings, out, resumes, emulation, trackers)
     except Exception as error:
         record_error(error)  # torchrun shows it
-        # There is no supervisor to record the failure in the run folder, so rank 0 does.
         if rank == 0:
-            with contextlib.suppress(LasgdError):  # the first error matters more
-                write_unfinished(
-                    out,
-                    stored,
-                    settings.world_size,
-                    link_emulation=emulation,
-                    status="failed",
-                    error=str(error),
-                )
+            complete_record(out, settings, emulation, error)
         raise
-
-
-def _resume_hint(options: str, out: Path, is_multi_host: bool) -> str:
-    if is_multi_host and has_checkpoint(out):
-        return (
-            f"interrupted; resume with the same command on each host, but {options} instead of "
-            "--out"
-        )
-    if has_checkpoint(out):
-        return f"interrupted; resume with: lasgd train {options}"
-    return "interrupted before the first checkpoint, so the run cannot be resumed"
+    if rank == 0:
+        complete_record(out, settings, emulation)
+        print_summary(out)
+    return code

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
 from json import dumps
 from pathlib import Path
-from typing import Any
 
 from lasgd.commands.program_display import watch_program
 from lasgd.launcher.processes.notices import list_logs
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.signals import raise_on_sigint
-from lasgd.library.run_folder.records import as_json
-from lasgd.library.run_folder.status import RunStatus, newest_run, read_status
-from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay, print_summary, show_status
+from lasgd.library.run_folder.progress import read_state
+from lasgd.library.run_folder.status import newest_run, read_status
+from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay
+from lasgd.recipe.display.summary import print_summary
 
 HELP = (
     "Monitor a training run.\n\nFor an unchanged program under `lasgd run`, it shows who has "
@@ -36,18 +35,24 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
     if log is not None:
         return watch_program(log, json)
     folder = run or newest_run(Path("runs"))
+    status = read_status(folder)
     if json:
-        print_line(_format_json(folder, read_status(folder)))
+        print_line(dumps({"folder": str(folder), "status": status, **(read_state(folder) or {})}))
         return 0
-    with raise_on_sigint():  # so that Ctrl-C restores the cursor
-        current = _wait_end(folder)
-    if current.run is not None:
-        print_summary(current.run, out=str(folder))
-    else:
+
+    # Ctrl-C must restore the cursor.
+    with raise_on_sigint(), ProgressDisplay(folder) as display:
+        while status == "running":
+            display.poll()
+            time.sleep(POLL_INTERVAL_S)
+            status = read_status(folder)
+    if status == "vanished":
         print_line(
             f"the run in {folder} has stopped: all its processes exited without recording a reason"
         )
-    return 0 if current.status == "finished" else 1
+    else:
+        print_summary(folder)
+    return 0 if status == "finished" else 1
 
 
 def _newer_log(runs: Path) -> Path | None:
@@ -57,36 +62,3 @@ def _newer_log(runs: Path) -> Path | None:
     if logs and logs[-1].stat().st_mtime > max(times_s, default=0.0):
         return logs[-1]
     return None
-
-
-def _wait_end(folder: Path) -> RunStatus:
-    """Displays the progress of the run until it ends, and returns its final status."""
-    current = read_status(folder)
-    if current.status != "running":
-        return current
-    with ProgressDisplay(str(folder)) as display:
-        while current.status == "running":
-            show_status(display, current)
-            time.sleep(POLL_INTERVAL_S)
-            current = read_status(folder, current)
-    return current
-
-
-def _format_json(folder: Path, current: RunStatus) -> str:
-    state: dict[str, Any] = {
-        "folder": str(folder),
-        "status": current.status,
-        "silent_s": round(current.silent_s, 1),
-        "error": None,
-    }
-    if current.run is not None:
-        state["error"] = current.run.get("error")
-    if current.lines:
-        state.update(current.lines[-1])
-    # progress.jsonl has one list per statistic. The output has one object per rank.
-    columns: Mapping[str, list[Any]] = state.get("ranks") or {"rank": []}
-    rows = []
-    for index in range(len(columns["rank"])):
-        rows.append({name: values[index] for name, values in columns.items()})
-    state["ranks"] = rows
-    return dumps(as_json(state))

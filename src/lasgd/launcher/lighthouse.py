@@ -297,3 +297,12 @@ def _default_host() -> str:
             if "." in address and not address.startswith("127."):
                 return address
     return host
+
+
+@contextlib.contextmanager
+def serve_local_run(host: str, members: int) -> Iterator[Invitation]:
+    """Hosts the rendezvous of a run on this machine alone, without publishing its invitation."""
+    secret = Secret.generate()
+    service = MembershipService(members, is_new=True)
+    with StoreServer(host, 0, secret, [service, MachineRegistry(service)]) as server:
+        yield Invitation(server.address, secret)

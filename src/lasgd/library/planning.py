@@ -91,7 +91,6 @@ def shared_settings(plan: RunPlan, adapt_steps: bool) -> dict[str, Any]:
         "seconds": plan.seconds,
         "wire": config.wire,
         "steps_per_round": config.steps_per_round,
-        "evaluations": config.evaluations,
         "checkpoints": config.checkpoints,
         "checkpoint_every_s": config.checkpoint_every_s,
         "the version of the lasgd protocol": PROTOCOL_VERSION,

@@ -75,7 +75,7 @@ class RecordedRunFiles(RunFiles):
 
     def __init__(self, trackers: Sequence[str | Tracker], recorder: Recorder):
         super().__init__(trackers)
-        self.warn = recorder.warnings.add
+        self.warn = recorder.warn
         self._recorder = recorder
         self._folder = recorder.folder
 
@@ -84,7 +84,6 @@ class RecordedRunFiles(RunFiles):
         super().open(plan, shared_settings)
         rank = plan.role.rank_in(plan.group)
         self._recorder.open(plan.group, rank, plan.config.lighthouse or "", self._settings)
-        self._settings = self._recorder.settings
 
     def release(self, reason: str | None = None) -> None:
         """Releases the run folder."""

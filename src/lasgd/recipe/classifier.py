@@ -4,33 +4,34 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, Literal
 
 import safetensors.torch
+import torch
 from pydantic import BaseModel, Field
 from torch import Tensor, nn
 
-from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.errors import ConfigurationError, DataError
 from lasgd.library.run_folder.records import (
-    has_checkpoint,
-    is_finished,
     read_record,
     write_json_atomically,
 )
 from lasgd.recipe.data.dataset import ImageSplits
+from lasgd.recipe.data.images import open_image
 from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.recipe.model_libraries import find_model, loading_errors, read_folder
 from lasgd.recipe.models import build_model, check_model
 from lasgd.recipe.settings import TrainSettings, is_import_path, is_library_model
 
 CLASSIFIER_FILE = "classifier.json"
+MODEL_FILE = "model.safetensors"
 
 
 class ClassifierRecord(BaseModel, extra="forbid"):
     """The contents of classifier.json: what is needed besides the weights to classify an image."""
 
     model: str
-    norm: str
+    norm: Literal["group", "batch"]
     classes: Annotated[tuple[str, ...], Field(min_length=1)]
     preprocessing: Preprocessing
 
@@ -78,8 +79,11 @@ def load_classifier(
             not passed.
     """
     folder = Path(run)
-    if not (folder / CLASSIFIER_FILE).exists():
-        raise ConfigurationError(f"{folder} {_why_no_classifier(folder)}.")
+    if not (folder / CLASSIFIER_FILE).exists() or not (folder / MODEL_FILE).exists():
+        raise ConfigurationError(
+            f"{folder} is not the folder of a finished run of lasgd train. If that run has "
+            "stopped, continue it with --resume."
+        )
     record = read_record(folder / CLASSIFIER_FILE, ClassifierRecord)
     if model is None and is_import_path(record.model):
         raise ConfigurationError(
@@ -92,7 +96,7 @@ def load_classifier(
         )
     with loading_errors(str(folder)):
         module = _build_untrained(folder, record)
-        _load_weights(module, folder / "model.safetensors")
+        load_weights(module, folder / MODEL_FILE)
     check_model(
         module,
         channels=len(record.preprocessing.mean),
@@ -101,6 +105,21 @@ def load_classifier(
     )
     vars(module)["classes"] = record.classes
     return module.eval(), record.preprocessing
+
+
+@torch.no_grad()
+def classify(model: Any, transform: Preprocessing, path: Path, top: int) -> list[dict[str, Any]]:
+    """Returns the `top` most probable of `model.classes` for an image file. Raises DataError."""
+    with open_image(path) as image:
+        inputs = transform(image)[None]
+    logits = model(inputs.to(next(model.parameters()).device))[0].float()
+    if not logits.isfinite().all():
+        raise DataError(f"{path}: the model's output is not finite, so its training has diverged")
+    probabilities, labels = logits.softmax(0).topk(min(top, len(model.classes)))
+    return [
+        {"class": model.classes[label], "probability": float(probability)}
+        for label, probability in zip(labels, probabilities, strict=True)
+    ]
 
 
 def _build_untrained(folder: Path, record: ClassifierRecord) -> nn.Module:
@@ -113,25 +132,9 @@ def _build_untrained(folder: Path, record: ClassifierRecord) -> nn.Module:
     return build_model(record.model, num_classes=num_classes, channels=channels, norm=record.norm)
 
 
-def _load_weights(module: nn.Module, path: Path) -> None:
+def load_weights(module: nn.Module, path: Path) -> None:
+    """Loads the state dict in a safetensors file into `module`."""
     # A safetensors file holds only tensors, so any extra state keeps its initial value.
     state = module.state_dict()
     extra_state = {key: value for key, value in state.items() if not isinstance(value, Tensor)}
-    module.load_state_dict(extra_state | safetensors.torch.load_file(path))
-
-
-def _why_no_classifier(folder: Path) -> str:
-    if not folder.is_dir():
-        return "is not a folder. Expected the run folder of lasgd train"
-    if is_finished(folder) or not (folder / "settings.json").exists():
-        return (
-            f"has no {CLASSIFIER_FILE}. Only lasgd train, and lasgd simulate with gradients, write "
-            "that file"
-        )
-    remedy = "start it again"
-    if has_checkpoint(folder):
-        remedy = f"resume it with: lasgd train --resume {folder}"
-    return (
-        "has no model, because its run has not finished. Wait for it or, if it has stopped, "
-        f"{remedy}"
-    )
+    module.load_state_dict(extra_state | safetensors.torch.load(path.read_bytes()))

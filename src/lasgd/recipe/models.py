@@ -6,19 +6,14 @@ pretrained.
 
 from __future__ import annotations
 
-import copy
-import difflib
-import importlib
-import inspect
 import os
+import pkgutil
 import sys
 from collections.abc import Callable
-from types import ModuleType
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from lasgd.library.common.errors import ConfigurationError, format_error, unknown_name_error
 from lasgd.recipe.model_libraries import build_library_model
@@ -47,8 +42,6 @@ def build_model(
     `package.module:callable`, which receives only `num_classes`. Raises ConfigurationError if the
     model is unknown or cannot be constructed.
     """
-    if norm not in NORMS:
-        raise unknown_name_error("norm", norm, NORMS)
     if is_library_model(name):
         return build_library_model(name, num_classes, pretrained)
     if pretrained and (name in BUILT_IN or is_import_path(name)):
@@ -57,10 +50,6 @@ def build_model(
         )
     if is_import_path(name):
         return _build_imported_model(name, num_classes)
-    if name not in BUILT_IN and os.path.isdir(name):
-        raise ConfigurationError(
-            f"model {name!r} is not known. To load the folder of that name, write ./{name}."
-        )
     if name not in BUILT_IN:
         raise ConfigurationError(
             f"{unknown_name_error('model', name, BUILT_IN)} Any other model: {_LIBRARY_NAMES}, or "
@@ -92,28 +81,6 @@ def check_model(model: nn.Module, *, channels: int, image_size: int, num_classes
         raise ConfigurationError(
             f"the model returns a tensor of shape {tuple(logits.shape)}. {expected}"
         )
-
-
-def check_single_images(model: nn.Module, *, channels: int, image_size: int) -> None:
-    """Raises ConfigurationError if BatchNorm prevents training with a batch size of 1.
-
-    Has no side effects.
-    """
-    if not any(isinstance(module, _BatchNorm) for module in model.modules()):
-        return
-    try:
-        # A forward pass in training mode updates running statistics and draws dropout masks, hence
-        # the copy and the forked generator.
-        with torch.no_grad(), torch.random.fork_rng(devices=[]):
-            copy.deepcopy(model).train()(torch.zeros(1, channels, image_size, image_size))
-    except Exception as error:  # a user's model may also fail because it needs a GPU
-        if "more than 1 value per channel" not in str(error):
-            return
-        raise ConfigurationError(
-            f"--batch-size: the model cannot train on one image at a time: {format_error(error)}. "
-            "Use a batch size of at least 2, or a model without BatchNorm (--norm group for the "
-            "built-in models)"
-        ) from error
 
 
 class CNN4(nn.Sequential):
@@ -337,67 +304,18 @@ BUILT_IN: dict[str, Callable[[int, int, Norm], nn.Module]] = {
 
 
 def _build_imported_model(name: str, num_classes: int) -> nn.Module:
-    module_name, _, attribute = name.partition(":")
-    if not module_name or not attribute:
-        raise ConfigurationError(f"model {name!r}: expected package.module:callable")
     if os.getcwd() not in sys.path:
         # It comes last, so that a stray file such as numpy.py cannot shadow an installed package.
         sys.path.append(os.getcwd())
-    module = _import_module(name, module_name)
-    factory = getattr(module, attribute, None)
-    if factory is None:
-        nearest = difflib.get_close_matches(attribute, dir(module), n=1, cutoff=0.5)
-        hint = f" Did you mean {nearest[0]!r}?" if nearest else ""
-        raise ConfigurationError(f"model {name!r}: {module_name} has no {attribute!r}.{hint}")
-    if not callable(factory):
-        raise ConfigurationError(
-            f"model {name!r}: {attribute} is a {type(factory).__name__}, not callable"
-        )
-    _check_takes_num_classes(name, factory)
     try:
-        model = factory(num_classes=num_classes)
+        model = pkgutil.resolve_name(name)(num_classes=num_classes)
     except Exception as error:  # user code can raise anything
         raise ConfigurationError(
-            f"model {name!r}: calling it with num_classes= failed: {format_error(error)}"
+            f"model {name!r}: {format_error(error)}. Expected a package.module:callable that is "
+            "installed or in the current folder, and takes num_classes."
         ) from error
     if not isinstance(model, nn.Module):
         raise ConfigurationError(
             f"model {name!r}: returns a {type(model).__name__}, expected a torch.nn.Module"
         )
     return model
-
-
-def _import_module(name: str, module_name: str) -> ModuleType:
-    try:
-        return importlib.import_module(module_name)
-    except ModuleNotFoundError as error:
-        missing = error.name or ""
-        if module_name == missing or module_name.startswith(f"{missing}."):
-            problem = f"there is no module {missing!r}, neither installed nor in {os.getcwd()}"
-        else:
-            problem = f"{module_name} needs {missing!r}, which is not installed"
-        raise ConfigurationError(f"model {name!r}: {problem}") from error
-    except Exception as error:  # user code can raise anything
-        if "torchvision::" in str(error):
-            raise ConfigurationError(
-                f"model {name!r}: the installed torchvision does not match torch "
-                f"{torch.__version__} ({format_error(error)}). Install the torchvision build that "
-                "matches this torch version."
-            ) from error
-        raise ConfigurationError(
-            f"model {name!r}: importing {module_name} failed: {format_error(error)}"
-        ) from error
-
-
-def _check_takes_num_classes(name: str, factory: Callable[..., object]) -> None:
-    try:
-        signature = inspect.signature(factory)
-    except ValueError:  # some callables written in C have none
-        return
-    try:
-        signature.bind(num_classes=10)
-    except TypeError as error:
-        raise ConfigurationError(
-            f"model {name!r}: is called with num_classes= and nothing else, but its signature is "
-            f"{signature} ({error})"
-        ) from error

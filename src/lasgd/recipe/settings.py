@@ -18,10 +18,6 @@ from pydantic import (
 )
 
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition, split_terms
-from lasgd.library.core.codecs import WireOption
-from lasgd.library.core.outer_momentum import (
-    split_sgd_momentum,
-)
 from lasgd.library.system.terminal import quote_command
 
 Positive = Annotated[float, Field(gt=0)]
@@ -72,9 +68,8 @@ class TrainSettings(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
     data: str = "digits"
-    """Dataset: `digits` (built in), a folder or tar archive with train/<class>/* and val/<class>/*,
-    or WebDataset. Without val, or with only <class>/*, a fifth of each class is held out for
-    validation."""
+    """Dataset: `digits` (built in), or a folder or tar archive with train/<class>/* and
+    val/<class>/*. Without val, or with only <class>/*, a fifth of each class is held out."""
     image_size: Annotated[int, Field(ge=4)] | None = None
     """Input resolution in pixels. Default: 224, or the native size if all images are equal squares
     of up to 96."""
@@ -97,9 +92,9 @@ class TrainSettings(BaseModel):
     """Normalization layer of the built-in models: GroupNorm or BatchNorm."""
 
     algorithm: Annotated[str, Field(description=_ALGORITHM)] = "lasgd"
-    wire: WireOption = "auto"
-    """Wire format (compression) for lasgd's averaging. Error feedback carries what is not sent to
-    later rounds."""
+    wire: str = "auto"
+    """Wire format (compression) of lasgd's averages, such as fp32, int8 or sparse. `auto` follows
+    the link."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
     """Number of fragments to split the model into; lasgd averages one per round. `auto` picks 1 to
     20 by timing."""
@@ -137,9 +132,6 @@ class TrainSettings(BaseModel):
     nodes: Annotated[int, Field(ge=1, le=1024)] | None = None
     """Group the ranks into this many nodes, each of which trains one replica with DDP
     (docs/how-to/multi-gpu.md)."""
-    within_node: Literal["auto", "sync", "async"] = "auto"
-    """`sync` uses DDP within each node. `auto` does so with --nodes, or under torchrun on multi-GPU
-    nodes."""
     elastic: bool = False
     """Fault tolerance: continue when ranks fail, and let new ranks join
     (docs/how-to/elastic-training.md)."""
@@ -174,9 +166,6 @@ class TrainSettings(BaseModel):
     compile: bool = False
     """Compile the model with torch.compile. Compilation can take minutes, which count toward
     --seconds."""
-    ema: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """Also evaluate an exponential moving average (EMA) of the weights with this decay per step,
-    such as 0.9999."""
     warmup: Annotated[float, Field(ge=0, lt=1)] = 0.05
     """Learning rate warmup, as a fraction of the training budget."""
     seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
@@ -188,7 +177,7 @@ class TrainSettings(BaseModel):
     link=20mbit,up=2mbit,latency=50ms,loss=1%,buffer=2s,nat+rank=3:up=200kbit."""
 
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 10
-    """Number of snapshots of the averaged model to save during the run and evaluate afterwards."""
+    """Number of points of the learning curve. The weights are evaluated after the run."""
     checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 10
     """Number of checkpoints, evenly spaced over the budget. 0 disables checkpointing. Ctrl-C saves
     an extra one."""
@@ -211,30 +200,10 @@ class TrainSettings(BaseModel):
         values = {name: getattr(self, name) for name in _ALGORITHM_SPECIFIC}
         return {name: value for name, value in values.items() if value is not None}
 
-    def algorithm_settings(self) -> dict[str, Any]:
-        """Returns the algorithm-specific settings, with the defaults that `attach` chooses."""
-        _, settings = self._split_momentum()
-        return settings
-
     @property
     def supports_outer_momentum(self) -> bool:
         """Whether `momentum` is split into the optimizer's momentum and an outer momentum."""
         return self.algorithm == "lasgd" and self.outer_momentum is None
-
-    @property
-    def local_momentum(self) -> float:
-        """The momentum of each rank's SGD optimizer, after the outer momentum is split off."""
-        momentum, _ = self._split_momentum()
-        return momentum
-
-    def _split_momentum(self) -> tuple[float, dict[str, Any]]:
-        given = self.explicit_algorithm_settings()
-        if not self.supports_outer_momentum:
-            return self.momentum, given
-        world_size = self.replicas
-        if self.elastic:  # a second rank may join
-            world_size = max(world_size, 2)
-        return split_sgd_momentum(self.momentum, world_size, self.fragments, given)
 
     @property
     def budget(self) -> tuple[str, float]:
@@ -258,13 +227,8 @@ class TrainSettings(BaseModel):
         return self.nodes or self.world_size
 
     @property
-    def elastic_node_size(self) -> int:
-        """The ranks per member of an elastic run, which have a process group of their own.
-
-        It is 1 in a static run.
-        """
-        if not self.elastic:
-            return 1
+    def node_size(self) -> int:
+        """The number of ranks that train one replica."""
         return self.world_size // self.replicas
 
     @model_validator(mode="after")
@@ -318,7 +282,6 @@ MAY_DIFFER = frozenset(
         "data",
         "ranks",
         "nodes",
-        "within_node",
         "elastic",
         "max_restarts",
         "workers",

@@ -15,12 +15,12 @@ import torch
 from lasgd.commands.app import main
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator import recipe_run
+from lasgd.lab.simulator.batches import ShardBatches
 from lasgd.lab.simulator.recipe_run import run_simulation
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError, DivergenceError
-from lasgd.library.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_lines, read_run
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import MultiRankBatchLoader
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.settings import SimulationSettings
 from lasgd.recipe.setup import make_model, make_optimizer
@@ -127,7 +127,7 @@ def test_a_simulated_run_leaves_the_run_folder_of_a_real_one_with_virtual_second
     assert rank.compute_s == pytest.approx(0.1 * rank.local_steps)
     assert rank.waited_s + rank.compute_s == pytest.approx(record.virtual_s)
     assert rank.bytes_sent > rank.rounds * 1_000_000
-    lines = read_metrics(tmp_path / "run" / "metrics.jsonl")
+    lines = read_lines(tmp_path / "run" / "metrics.jsonl")
     assert len(lines) == 4
     assert [line["virtual_s"] for line in lines] == sorted(line["virtual_s"] for line in lines)
     assert lines[-1]["virtual_s"] == record.virtual_s
@@ -138,7 +138,7 @@ def test_a_simulated_run_leaves_the_run_folder_of_a_real_one_with_virtual_second
 
 def test_the_final_model_is_dated_by_the_arrival_of_the_final_average(tmp_path):
     record = run(tmp_path / "run", condition="link=20mbit+step=100ms", fragments=2)
-    *_, final = read_metrics(tmp_path / "run" / "metrics.jsonl")
+    *_, final = read_lines(tmp_path / "run" / "metrics.jsonl")
     link = parse_condition("link=20mbit+step=100ms").network_model(3)
     bytes_sent = (tmp_path / "run" / "model.safetensors").stat().st_size
     assert record.virtual_s is not None
@@ -168,7 +168,7 @@ def test_results_that_the_run_folder_cannot_take_are_complete_elsewhere(
     assert record.final is not None
     assert len(weights(elsewhere)) > 0
     assert (elsewhere / "timeline.json.gz").exists()
-    assert read_metrics(elsewhere / "metrics.jsonl")
+    assert read_lines(elsewhere / "metrics.jsonl")
     assert not (out / "model.safetensors").exists()
     assert (
         f"No space left on device; no file was left behind. It is in {elsewhere} instead"
@@ -190,30 +190,10 @@ def test_more_replicas_than_memory_holds_are_refused_before_they_are_made(tmp_pa
 # Batches
 
 
-@pytest.mark.parametrize("workers", [0, 1, 2])
-def test_ranks_that_share_workers_draw_what_they_would_draw_alone_in_any_order(workers):
-    data = open_data("digits")
-    alone = [
-        training_batches(data, seed=5, rank=rank, ranks=3, batch_size=4, workers=0)
-        for rank in range(3)
-    ]
-    shared = MultiRankBatchLoader(
-        data, seed=5, ranks=3, batch_size=4, workers=workers, fixed_shards=True
-    )
-    for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0, 2, 0, 0, 0]:
-        ours, theirs = shared.take(rank), next(alone[rank])
-        assert torch.equal(ours.pixels, theirs.pixels) and torch.equal(ours.labels, theirs.labels)
-        assert ours.indices == theirs.indices
-    shared.close()
-    shared.close()
-
-
 def test_without_fixed_shards_each_request_gets_the_next_batch_of_one_order():
     data = open_data("digits")
     order = training_batches(data, seed=5, batch_size=4, workers=0)
-    shared = MultiRankBatchLoader(
-        data, seed=5, ranks=3, batch_size=4, workers=0, fixed_shards=False
-    )
+    shared = ShardBatches(data, seed=5, batch_size=4, shards=1)
     assert all(
         shared.take(rank).indices == next(order).indices for rank in [0, 1, 2, 2, 2, 2, 0, 1, 1, 0]
     )
@@ -290,7 +270,7 @@ def test_every_algorithm_leaves_a_folder_that_says_how_far_apart_the_replicas_we
     record = run(tmp_path / "run", algorithm=algorithm, **changes)
     agrees = registry.find(algorithm).shares_run_state
     assert record.replicas_identical is agrees
-    lines = read_metrics(tmp_path / "run" / "metrics.jsonl")
+    lines = read_lines(tmp_path / "run" / "metrics.jsonl")
     assert len(lines) >= (3 if agrees else 1)
     assert all(line["consensus"] >= 0 for line in lines)
     assert (lines[-1]["consensus"] < 1e-6) == agrees

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 
-import numpy as np
 import pytest
 import torch
 from torch import Tensor
@@ -12,7 +11,6 @@ from torch import Tensor
 from lasgd.library.algorithms import registry
 from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.library.core.replica_distance import consensus_distance, mean_replica
-from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
 from quadratics import Run
 
 pytestmark = pytest.mark.slow
@@ -100,13 +98,3 @@ def test_the_distance_is_the_root_of_the_mean_square_and_leaves_out_what_is_not_
     assert consensus_distance([replicas[1]] * 3) == 0.0
     assert math.isnan(consensus_distance([Held(math.nan)]))
     assert math.isnan(mean_replica([Held(math.nan)]).item())
-
-
-def test_a_saved_mean_is_read_back_with_numbers_of_numpy_too(tmp_path):
-    saved = EvalSnapshotStore(tmp_path)
-    saved.save(EvalSnapshot(torch.ones(3), 40, 1.5, np.float64(2.5), np.float64(0.25)))
-    saved.save(EvalSnapshot(torch.ones(3), 80, 3.0))
-    assert [(mean.samples, mean.virtual_s, mean.consensus) for mean in saved] == [
-        (40, 2.5, 0.25),
-        (80, None, None),
-    ]

@@ -10,7 +10,7 @@ import torch
 from test_cluster import Run, points
 
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.library.core.stability_analysis import (
+from stability_analysis import (
     MAX_STABLE_GROWTH,
     MeanStabilityModel,
     ReplicaDriftModel,

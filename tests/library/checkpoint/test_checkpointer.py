@@ -30,8 +30,6 @@ from helpers import (
 from lasgd.library.checkpoint.stateful import RngState
 from lasgd.library.checkpoint.storage import ShardStorage, load_shard
 from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.recipe.resume import RecipeCheckpointState
-from lasgd.recipe.settings import TrainSettings
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices
 
@@ -47,7 +45,7 @@ class Rank:
         self.averaging = lasgd.attach(
             self.model, self.optimizer, group=group, **attach_arguments(**options)
         )
-        self.recipe = RecipeCheckpointState(TrainSettings(), self.averaging)
+        self.recipe = {"wall_s": 0.0}
         objects = {
             name: getattr(self, name) for name in ("model", "optimizer", "scheduler", "recipe")
         }
@@ -283,14 +281,6 @@ def test_independent_replicas_cannot_be_resharded(start, folder):
         lasgd.ConfigurationError, match="checkpoints of independent cannot be resharded"
     ):
         resume(start(1, algorithm="independent"))
-
-
-def test_the_recipe_resumes_only_with_the_same_training_settings(start):
-    (rank,) = start(1)
-    saved = rank.recipe.state_dict()
-    RecipeCheckpointState(TrainSettings(workers=8, ranks=3), rank.averaging).load_state_dict(saved)
-    with pytest.raises(lasgd.ConfigurationError, match=r"lr=0\.1, but this run has lr=0\.2"):
-        RecipeCheckpointState(TrainSettings(lr=0.2), rank.averaging).load_state_dict(saved)
 
 
 def test_no_two_ranks_resume_with_the_same_random_state(start):

@@ -16,7 +16,7 @@ import torch
 from helpers import complete_checkpoints, needs_torch
 from lasgd.library.checkpoint.storage import ShardStorage, list_shards, load_shard
 from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.run_folder.records import has_checkpoint, is_safe_to_overwrite
+from lasgd.library.run_folder.records import has_checkpoint
 from lasgd.library.runtime.checkpoint_resharding import is_healthy
 
 STATE = {"model": {"weight": torch.arange(100_000.0)}}
@@ -283,7 +283,6 @@ def test_any_shard_counts_as_a_checkpoint(tmp_path):
     assert not has_checkpoint(tmp_path)
     ShardStorage(tmp_path / "checkpoints", 1, 2).save(1, {})
     assert has_checkpoint(tmp_path)
-    assert not is_safe_to_overwrite(tmp_path)
 
 
 def test_a_shard_is_healthy_if_its_training_state_is_finite():

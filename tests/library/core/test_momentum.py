@@ -7,15 +7,16 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lasgd.lab.simulator.recipe_run import make_algorithm
 from lasgd.library.core.optimizer_rules import Rule
 from lasgd.library.core.outer_momentum import (
     MAX_LOCAL_MOMENTUM,
     default_outer_momentum,
     local_hyperparameters,
     max_outer_momentum,
+    split_sgd_momentum,
 )
 from lasgd.recipe.settings import TrainSettings
-from lasgd.recipe.setup import make_algorithm
 
 
 @given(st.floats(0.0, 0.99))
@@ -110,7 +111,9 @@ def outer_momentum(settings: TrainSettings) -> float:
 )
 def test_settings_split_momentum_for_lasgd_alone_and_only_where_it_is_cut(given_, ranks, mean):
     settings = TrainSettings.model_validate(given_)
-    assert settings.local_momentum == pytest.approx(ranks)
+    if settings.supports_outer_momentum:
+        local, _ = split_sgd_momentum(settings.momentum, settings.replicas, settings.fragments, {})
+        assert local == pytest.approx(ranks)
     assert outer_momentum(settings) == pytest.approx(mean)
 
 

@@ -20,7 +20,7 @@ from lasgd.library.core.run_membership import MembershipChange
 from lasgd.library.recording.rank_reports import member_events
 from lasgd.library.recording.trackers import TrackerSink
 from lasgd.library.run_folder.lock import RankFolderLock, lock_folder
-from lasgd.library.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_lines, read_run
 from lasgd.library.runtime.leadership import Leadership
 from scripted_network import ScriptedNetwork
 
@@ -74,9 +74,8 @@ def test_a_rank_that_fails_ends_the_record_only_if_it_is_the_last_one(tmp_path, 
     assert [type(end) for end in ends] == [ValueError] * 2, ends
     record = read_run(tmp_path)
     assert (record.status, record.error) == ("failed", "ValueError: no bananas")
-    assert [rank.rank for rank in record.ranks] == [0, 1]
-    assert "rank 0: ValueError: too many bananas" in record.notes
-    assert [line["top1"] for line in read_metrics(tmp_path / "metrics.jsonl")] == [0.1, 0.5]
+    assert [rank.rank for rank in record.ranks] == [1] and record.counted.keys() == {0, 1}
+    assert [line["top1"] for line in read_lines(tmp_path / "metrics.jsonl")] == [0.1, 0.5]
 
 
 def test_the_ranks_of_a_run_share_its_folder_and_other_runs_are_refused(tmp_path):
@@ -134,7 +133,7 @@ def test_each_folder_is_written_by_the_lowest_rank_that_shares_it(tmp_path):
     ]
     for leader, folder in enumerate([tmp_path / "a", tmp_path / "b"]):
         assert (read_run(folder).status, read_run(folder).world_size) == ("finished", 3)
-        assert [line["top1"] for line in read_metrics(folder / "metrics.jsonl")] == [leader]
+        assert [line["top1"] for line in read_lines(folder / "metrics.jsonl")] == [leader]
 
 
 def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
@@ -167,13 +166,3 @@ def test_a_returning_rank_is_distinguished_from_a_joining_one():
         (1, 9, "returned"),
         (4, 9, "joined"),
     ]
-
-
-def test_a_restarted_run_does_not_inherit_the_reports_of_the_previous_attempt(tmp_path):
-    previous = RankFolderLock(tmp_path, 1, "")
-    previous.save_report("{}")
-    previous.close()
-    assert previous.read_report(1) == b"{}"
-    RankFolderLock(tmp_path, 1, "").close()
-    with pytest.raises(FileNotFoundError):
-        previous.read_report(1)

@@ -12,10 +12,10 @@ import torch
 import lasgd
 from helpers import alone, raise_any, run_attached, small_model, train_step, until_finished
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.run_folder.progress import PROGRESS_FILE, read_progress
-from lasgd.library.run_folder.records import read_metrics, read_run
-from lasgd.library.run_folder.timeline import read_chrome_trace
+from lasgd.library.run_folder.progress import PROGRESS_FILE
+from lasgd.library.run_folder.records import has_checkpoint, read_lines, read_run
 from lasgd.library.system import files
+from run_states import read_chrome_trace, read_progress
 
 
 def test_the_final_model_may_be_evaluated_after_the_end(tmp_path):
@@ -29,7 +29,7 @@ def test_the_final_model_may_be_evaluated_after_the_end(tmp_path):
     averaging.log(top1=0.9, val_loss=0.25)
     final = read_run(tmp_path).final
     assert final is not None and (final.top1, final.loss) == (0.9, 0.25)
-    assert [line["top1"] for line in read_metrics(tmp_path / "metrics.jsonl")] == [0.1, 0.9]
+    assert [line["top1"] for line in read_lines(tmp_path / "metrics.jsonl")] == [0.1, 0.9]
 
 
 def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
@@ -55,8 +55,8 @@ def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
             torch.equal(saved[name], value) for name, value in averaging.mean_weights().items()
         )
     assert {event["pid"] for event in read_chrome_trace(out / "timeline.json.gz")} == {0, 1, 2}
-    assert [line["loss"] for line in read_metrics(out / "metrics.jsonl")] == [2.0]
-    assert read_progress(out)[-1]["ranks"]["state"] == ["left"] * 3
+    assert [line["loss"] for line in read_lines(out / "metrics.jsonl")] == [2.0]
+    assert [rank["state"] for rank in read_progress(out)[-1]["ranks"]] == ["left"] * 3
 
 
 def test_the_wall_time_counts_from_the_first_step_of_any_rank(tmp_path):
@@ -82,9 +82,7 @@ def test_a_run_that_fails_says_why_and_what_its_ranks_had_done(tmp_path):
     assert isinstance(first, ValueError)
     run = read_run(tmp_path)
     assert (run.status, run.error) == ("failed", "ValueError: too many bananas")
-    assert [rank.rank for rank in run.ranks] == [0, 1] and all(
-        rank.local_steps for rank in run.ranks
-    )
+    assert run.counted.keys() == {0, 1} and all(run.counted.values()) and run.world_size == 2
     assert (tmp_path / "timeline.json.gz").exists() and not (
         tmp_path / "model.safetensors"
     ).exists()
@@ -160,14 +158,14 @@ def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path
             train_step(model, optimizer, 0)
         averaging.log(top1=0.3)
         averaging.stop()
-    assert [line["top1"] for line in read_metrics(out / "metrics.jsonl")] == [0.1, 0.3]
+    assert [line["top1"] for line in read_lines(out / "metrics.jsonl")] == [0.1, 0.3]
 
 
 @pytest.mark.parametrize(
     ("lost_topic", "identical", "warning"),
     [
-        ("timeline", True, "timeline.json.gz contains only this rank"),
-        ("report", None, "could not gather the reports"),
+        ("timeline", True, "could not gather the results"),
+        ("report", None, "could not gather the results"),
     ],
 )
 def test_a_failed_exchange_at_the_end_keeps_the_other_results(
@@ -190,7 +188,9 @@ def test_a_failed_exchange_at_the_end_keeps_the_other_results(
     assert (tmp_path / "model.safetensors").exists()
 
 
-def test_a_model_file_that_cannot_be_replaced_does_not_cost_the_model(tmp_path, monkeypatch):
+def test_a_model_file_that_cannot_be_written_makes_the_run_failed_and_resumable(
+    tmp_path, monkeypatch
+):
     replace = files.replace
 
     def refuse_model(source: Path, target: Path) -> None:
@@ -200,6 +200,6 @@ def test_a_model_file_that_cannot_be_replaced_does_not_cost_the_model(tmp_path, 
 
     monkeypatch.setattr(files, "replace", refuse_model)
     raise_any(run_attached(1, "lasgd", until_finished, samples=4, run=tmp_path))
-    [saved] = tmp_path.glob("model-*.safetensors")
-    assert safetensors.torch.load(saved.read_bytes()).keys() == small_model().state_dict().keys()
-    assert any(f"The final model is in {saved.name}" in note for note in read_run(tmp_path).notes)
+    run = read_run(tmp_path)
+    assert run.status == "failed" and "model.safetensors could not be written" in run.error
+    assert has_checkpoint(tmp_path)

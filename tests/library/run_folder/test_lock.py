@@ -56,12 +56,12 @@ def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
 def test_two_runs_that_start_together_do_not_both_take_an_empty_folder(tmp_path):
     in_use = pytest.raises(ConfigurationError, match="is using")
     with (
-        prepare_run_folder(tmp_path / "run", None),
+        prepare_run_folder(tmp_path / "run"),
         in_use,
-        prepare_run_folder(tmp_path / "run", None),
+        prepare_run_folder(tmp_path / "run"),
     ):
         pass
-    with prepare_run_folder(tmp_path / "run", None):
+    with prepare_run_folder(tmp_path / "run"):
         pass
 
 
@@ -71,4 +71,20 @@ def test_locking_does_nothing_on_a_file_system_without_locks(tmp_path, monkeypat
 
     monkeypatch.setattr(files, "try_lock", refuse)
     with lock_folder(tmp_path), lock_folder(tmp_path):
+        pass
+
+
+@pytest.mark.parametrize("name", ["settings.json", "thesis.tex"])
+def test_a_folder_with_the_files_of_another_program_is_refused(tmp_path, name):
+    (tmp_path / "logs").mkdir()
+    (tmp_path / name).touch()
+    with pytest.raises(ConfigurationError, match="is not empty"), prepare_run_folder(tmp_path):
+        pass
+
+
+def test_a_run_folder_is_free_again_unless_it_has_a_model(tmp_path):
+    for name in ("settings.json", "model.safetensors"):
+        with prepare_run_folder(tmp_path):
+            (tmp_path / name).touch()
+    with pytest.raises(ConfigurationError, match="is not empty"), prepare_run_folder(tmp_path):
         pass

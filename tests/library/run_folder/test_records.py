@@ -22,14 +22,11 @@ from lasgd.library.run_folder.records import (
     append_metrics,
     atomic_write,
     environment,
-    is_safe_to_overwrite,
-    read_metrics,
+    read_lines,
     read_run,
     write_json_atomically,
     write_run,
-    write_unfinished,
 )
-from lasgd.recipe.settings import TrainSettings
 
 
 def record(**changes) -> RunRecord:
@@ -83,10 +80,7 @@ def test_a_run_record_is_read_back_as_it_was_written(tmp_path):
 def test_run_json_has_the_fields_that_others_rely_on(tmp_path):
     write_run(tmp_path, record())
     run = json.loads((tmp_path / "run.json").read_text())
-    promised = (
-        "status algorithm condition settings environment world_size samples wall_s start_s "
-        "finish_s final "
-    )
+    promised = "status algorithm condition settings environment world_size samples wall_s final "
     promised += "replicas_identical link_emulation padding_overrun ranks"
     assert set(promised.split()) <= set(run)
     assert set(run["final"]) == {"top1", "top5", "loss"}
@@ -172,30 +166,30 @@ def test_metrics_are_appended_line_by_line(tmp_path):
     path = tmp_path / "metrics.jsonl"
     append_metrics(path, wall_s=1.0, samples=100, top1=0.5, loss=1.5)
     append_metrics(path, wall_s=2.0, samples=200, top1=0.6, loss=math.nan)
-    assert read_metrics(path) == [
+    assert read_lines(path) == [
         {"wall_s": 1.0, "samples": 100, "top1": 0.5, "loss": 1.5},
         {"wall_s": 2.0, "samples": 200, "top1": 0.6, "loss": None},
     ]
-    assert read_metrics(tmp_path / "none.jsonl") == []
+    assert read_lines(tmp_path / "none.jsonl") == []
 
 
-def test_a_full_disk_takes_back_the_half_line_and_names_the_file(tmp_path):
+def test_a_full_disk_keeps_the_earlier_lines_and_names_the_file(tmp_path):
     path = tmp_path / "metrics.jsonl"
     append_metrics(path, wall_s=1.0, samples=100, top1=0.5, loss=1.5)
     before = path.read_bytes()
     with (
         full_disk(len(before) + 10),
-        pytest.raises(LasgdError, match=r"metrics\.jsonl could not be appended to"),
+        pytest.raises(LasgdError, match=r"metrics\.jsonl could not be written"),
     ):
         append_metrics(path, wall_s=2.0, samples=200, top1=0.6, loss=1.0)
-    assert path.read_bytes() == before
+    assert len(read_lines(path)) == 1
 
 
 def test_reading_an_invalid_run_folder_raises(tmp_path):
-    with pytest.raises(ConfigurationError, match="is not a run folder"):
+    with pytest.raises(ConfigurationError, match="cannot be read"):
         read_run(tmp_path)
     (tmp_path / "run.json").write_text('{\n"status": }')
-    with pytest.raises(ConfigurationError, match=r"run\.json, line 2: not JSON"):
+    with pytest.raises(ConfigurationError, match=r"run\.json is not valid JSON: .* line 2"):
         read_run(tmp_path)
     (tmp_path / "run.json").write_text('{"status": "finished"}')
     with pytest.raises(
@@ -203,51 +197,6 @@ def test_reading_an_invalid_run_folder_raises(tmp_path):
         match=r"run\.json is not the run\.json of this version .* Field required",
     ):
         read_run(tmp_path)
-    (tmp_path / "metrics.jsonl").write_text('{}\n{"wall')
-    with pytest.raises(ConfigurationError, match=r"metrics\.jsonl, line 2: not JSON"):
-        read_metrics(tmp_path / "metrics.jsonl")
-
-
-@pytest.mark.parametrize("content", ['{"theme": "dark"}', "[]", "// comments\n{}"])
-def test_a_foreign_settings_file_is_not_safe_to_overwrite(tmp_path, content):
-    (tmp_path / "logs").mkdir()
-    assert is_safe_to_overwrite(tmp_path)
-    (tmp_path / "settings.json").write_text(TrainSettings().model_dump_json())
-    assert is_safe_to_overwrite(tmp_path)
-    (tmp_path / "settings.json").write_text(content)
-    assert not is_safe_to_overwrite(tmp_path)
-
-
-def unfinished(out, error: str) -> RunRecord:
-    settings = {"algorithm": "lasgd", "condition": "fast", "lr": 0.2}
-    write_unfinished(out, settings, 1, "none", "failed", error)
-    return read_run(out)
-
-
-def test_a_failed_attempt_records_its_error_and_keeps_the_earlier_counters(tmp_path):
-    assert unfinished(tmp_path, "no GPU").samples == 0
-    reached = record(status="interrupted", error=None)
-    write_run(tmp_path, reached)
-    after = unfinished(tmp_path, "rank 1 was killed")
-    assert (after.status, after.error, after.settings["lr"]) == ("failed", "rank 1 was killed", 0.2)
-    for name in (
-        "samples",
-        "wall_s",
-        "final",
-        "ranks",
-        "health",
-        "skipped_images",
-        "fragments",
-        "replicas_identical",
-    ):
-        assert getattr(after, name) == getattr(reached, name)
-    (tmp_path / "run.json").write_text("half a fi")
-    assert unfinished(tmp_path, "again").samples == 0
-
-
-def test_the_record_of_a_finished_run_stays_as_it_is(tmp_path):
-    write_run(tmp_path, record())
-    assert unfinished(tmp_path, "rank 1 was killed") == record()
 
 
 def test_the_environment_names_versions_but_neither_host_nor_paths():

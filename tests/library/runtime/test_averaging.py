@@ -795,56 +795,6 @@ def test_mean_weights_that_are_kept_stay_as_they_are_when_frozen_layers_are_trai
     assert torch.equal(kept, before)
 
 
-def test_evaluations_get_whole_means_at_equal_parts_of_the_budget():
-    model = Point([1.0] * 5)
-    averaging, optimizer = attach(
-        model,
-        ScriptedNetwork(1, deliver_at_once=True).group(0),
-        samples=40,
-        evaluations=4,
-        lr=0.0,
-        steps_per_round=1e-9,
-    )
-    delivered = []
-    averaging.runtime.on_evaluation(delivered.append)
-    with averaging:
-        while not averaging.finished:
-            step(model, optimizer)
-            # the second round from here has this step's sample in its header
-            rounds = averaging.runtime.run_state.round
-            wait_until(
-                lambda rounds=rounds: (
-                    averaging.finished or averaging.runtime.run_state.round >= rounds + 2
-                )
-            )
-    # the end of the last part is the run's
-    assert [10 * (k.samples // 10) for k in delivered] == [10, 20, 30]
-    assert all(kept.vector.tolist() == [1.0] * 5 for kept in delivered)
-    assert [k.samples for k in delivered] == sorted({k.samples for k in delivered})
-
-
-def test_a_resumed_run_does_not_repeat_the_evaluation_before_its_checkpoint():
-    model = Point([1.0] * 5)
-    options = {"samples": 40, "evaluations": 4, "lr": 0.0, "steps_per_round": 1e-9}
-    network = ScriptedNetwork(1, deliver_at_once=True)
-    averaging, optimizer = attach(model, network.group(0), **options)
-    delivered = []
-    averaging.runtime.on_evaluation(delivered.append)
-    averaging.load_state_dict(
-        averaging.state_dict() | {"samples": 25, "agreed_samples": 25, "evaluation": 2}
-    )
-    with averaging:
-        while not averaging.finished:
-            step(model, optimizer)
-            rounds = averaging.runtime.run_state.round
-            wait_until(
-                lambda rounds=rounds: (
-                    averaging.finished or averaging.runtime.run_state.round >= rounds + 2
-                )
-            )
-    assert [kept.evaluation for kept in delivered] == [3]
-
-
 # State
 
 

@@ -1,3 +1,5 @@
+import shutil
+
 import numpy as np
 import pytest
 import torch
@@ -106,6 +108,7 @@ def test_a_crop_of_a_photograph_is_what_pillow_alone_makes_of_the_file(tmp_path,
             Image.fromarray(noise).resize((500, 375), Image.Resampling.BICUBIC).convert(mode)
         )
         photograph.save(tmp_path / split / "one" / "0.jpg", quality=95)
+    shutil.copytree(tmp_path / "train" / "one", tmp_path / "train" / "two")
     monkeypatch.setattr(augment, "_sample_crop_box", lambda *_: (20, 30, 400, 300))
     monkeypatch.setattr(torch, "rand", lambda size: torch.ones(size))  # no flip
     data = open_data(str(tmp_path))

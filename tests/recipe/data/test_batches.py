@@ -1,9 +1,9 @@
-import io
 import itertools
 import os
 import pickle
 import shutil
 import tarfile
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,19 +13,12 @@ import torch
 from PIL import Image
 
 from lasgd.library.common.errors import DataError
-from lasgd.library.runtime.data.repeated_loader import RepeatedLoader
 from lasgd.recipe.data import augment, dataset
-from lasgd.recipe.data import batches as data_module
-from lasgd.recipe.data.batches import (
-    Batch,
-    ShardBatchDataset,
-    TrainingBatchDataset,
-    TrainingLoader,
-    ValidationLoader,
-)
+from lasgd.recipe.data.batches import Batch, TrainingImages, training_loader, validation_loader
 from lasgd.recipe.data.dataset import ImageSplits, open_data
-from lasgd.recipe.data.images import FolderImageFiles, ImageDecoder, list_images
-from lasgd.recipe.data.preprocessing import Preprocessing
+from lasgd.recipe.data.images import ImageFiles, list_images
+from lasgd.recipe.evaluation import evaluate
+from lasgd.recipe.models import build_model
 from training_batches import training_batches
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))
@@ -59,10 +52,16 @@ def folder(tmp_path):
 def batches(
     data: ImageSplits, count: int, *, seed=0, rank=0, ranks=1, batch_size=4, workers=0
 ) -> list[Batch]:
-    with training_batches(
-        data, seed=seed, rank=rank, ranks=ranks, batch_size=batch_size, workers=workers
+    with closing(
+        training_batches(
+            data, seed=seed, rank=rank, ranks=ranks, batch_size=batch_size, workers=workers
+        )
     ) as endless:
         return list(itertools.islice(endless, count))
+
+
+def validation(data: ImageSplits, batch_size: int, workers: int) -> list[tuple]:
+    return [batch.on("cpu") for batch in validation_loader(data, batch_size, workers)]
 
 
 def same(left: list[Batch], right: list[Batch]) -> bool:
@@ -108,24 +107,21 @@ def test_the_digits_are_split_the_same_way_every_time_and_share_no_image():
 
 def test_the_digits_are_normalised_to_zero_mean_and_unit_variance():
     data = open_data("digits")
-    values = torch.cat(
-        [images for images, _ in ValidationLoader(replace(data, val=data.train), 2000, 0)]
-    )
-    values = torch.cat([values, *(images for images, _ in ValidationLoader(data, 2000, 0))])
+    values = torch.cat([images for images, _ in validation(replace(data, val=data.train), 2000, 0)])
+    values = torch.cat([values, *(images for images, _ in validation(data, 2000, 0))])
     assert abs(values.mean()) < 1e-3
     assert abs(values.std() - 1) < 1e-3
 
 
 def test_the_digits_keep_their_size():
     assert open_data("digits", 8).image_size == 8
-    with pytest.raises(DataError, match=r"always have 8x8 pixels, got image size 32"):
+    with pytest.raises(DataError, match=r"8x8 gray pixels"):
         open_data("digits", 32)
 
 
 def test_a_folder_gives_its_classes_in_order_and_its_images_with_their_labels(folder):
     data = open_data(str(folder))
-    assert (data.name, data.classes, data.channels, data.image_size) == (
-        "pets",
+    assert (data.classes, data.channels, data.image_size) == (
         ("cat", "dog"),
         3,
         16,
@@ -136,46 +132,19 @@ def test_a_folder_gives_its_classes_in_order_and_its_images_with_their_labels(fo
     )
 
 
-def test_an_archive_with_or_without_a_folder_on_top_is_as_good_as_the_folder(folder, tmp_path):
+def test_an_archive_with_or_without_a_folder_on_top_is_as_good_as_the_folder(
+    folder, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for name, top in (("a.tar", "pets"), ("b.tar.xz", ".")):
         with tarfile.open(tmp_path / name, "w:xz" if name.endswith("xz") else "w") as tar:
             tar.add(folder, top)
-        data = open_data(str(tmp_path / name), cache=tmp_path / "cache")
+        data = open_data(str(tmp_path / name))
         assert same(batches(data, 2), batches(open_data(str(folder)), 2))
-    assert data.name == "b"
-
-
-def test_an_archive_of_something_else_is_refused_and_not_kept(tmp_path):
-    (tmp_path / "notes").write_text("hello")
-    with tarfile.open(tmp_path / "a.tar", "w") as tar:
-        tar.add(tmp_path / "notes", "notes")
-    with pytest.raises(DataError, match=r"expected train/<class>/<images> .*found 'notes'"):
-        open_data(str(tmp_path / "a.tar"), cache=tmp_path / "cache")
-    assert {path.suffix for path in (tmp_path / "cache").iterdir()} <= {".lock"}
-
-
-@pytest.mark.parametrize(
-    ("name", "message"),
-    [
-        (
-            "digitz",
-            r"dataset 'digitz' is not known. Known: digits. Did you mean 'digits'\? There is no "
-            r"file or folder",
-        ),
-        (
-            "{tmp}/pet",
-            r"There is no file or folder 'pet' in .* either. The nearest name there is '.*pets'",
-        ),
-        ("{tmp}/nowhere/pets", r"There is no folder '.*nowhere' either"),
-    ],
-)
-def test_an_unknown_dataset_is_named_with_what_comes_nearest(folder, tmp_path, name, message):
-    with pytest.raises(DataError, match=message):
-        open_data(name.format(tmp=tmp_path))
 
 
 def test_a_name_in_an_empty_folder_is_said_to_be_missing_there(tmp_path):
-    with pytest.raises(DataError, match="There is no file or folder 'cats' in "):
+    with pytest.raises(DataError, match="cats' does not exist"):
         open_data(str(tmp_path / "cats"))
 
 
@@ -183,7 +152,7 @@ def test_a_folder_of_another_structure_is_refused_with_what_was_found(tmp_path):
     for name in ("training", "test"):
         (tmp_path / name).mkdir()
     with pytest.raises(
-        DataError, match=r"expected train/<class>/<images> .*found 'test', 'training'\."
+        DataError, match=r"expected train/<class>/<images> .*Found 'test', 'training'\."
     ):
         open_data(str(tmp_path))
 
@@ -191,29 +160,27 @@ def test_a_folder_of_another_structure_is_refused_with_what_was_found(tmp_path):
 def test_two_data_sets_in_one_folder_are_not_chosen_between(tmp_path):
     for name in ("a", "b"):
         make_folder(tmp_path / name, train=1, val=1)
-    with pytest.raises(DataError, match=r"of which 'a', 'b' each contain a dataset"):
+    with pytest.raises(DataError, match=r"Found 'a', 'b'"):
         open_data(str(tmp_path))
 
 
 def test_a_class_that_only_val_has_is_named(folder):
     (folder / "train" / "dog").rename(folder / "train" / "wolf")
-    with pytest.raises(DataError, match=r"needs training images, but train lacks 'dog'\."):
+    with pytest.raises(DataError, match=r"not trained on the classes 'dog'\."):
         open_data(str(folder))
 
 
 def test_an_empty_training_class_is_named(folder):
     for file in (folder / "train" / "dog").iterdir():
         file.rename(file.with_suffix(".txt"))
-    with pytest.raises(DataError, match=r"train.dog: this class is empty. Expected .*\.jpg"):
+    with pytest.raises(DataError, match=r"'dog' have no images"):
         open_data(str(folder))
 
 
 def test_a_split_without_class_folders_is_refused(tmp_path):
     (tmp_path / "train").mkdir()
     (tmp_path / "val").mkdir()
-    with pytest.raises(
-        DataError, match=r"train: contains no class folders. Expected train/<class>"
-    ):
+    with pytest.raises(DataError, match=r"train: found no images. Expected <class>/<file>"):
         open_data(str(tmp_path))
 
 
@@ -231,25 +198,7 @@ def test_images_in_folders_below_a_class_belong_to_it(tmp_path):
     (tmp_path / "images").mkdir()
     for name in ("b.JPEG", "images/a.png", "a.jpg"):
         (tmp_path / name).write_bytes(b"")
-    assert list_images(os.fsencode(tmp_path)) == [b"a.jpg", b"b.JPEG", b"images/a.png"]
-
-
-@pytest.mark.linux  # other systems allow only names in Unicode
-def test_names_of_any_bytes_are_found_again_and_shown(tmp_path):
-    name = os.fsencode(tmp_path) + b"/train/cat/\xff\xfe.png"
-    make_folder(tmp_path, train=1, val=1)
-    os.rename(tmp_path / "train" / "cat" / "0.png", name)
-    listing = FolderImageFiles(tmp_path / "train", ["cat", "dog"])
-    assert listing.path(0) == name
-    assert listing.name(0) == r"train/cat/\xff\xfe.png"
-
-
-def test_a_listing_holds_no_python_object_per_file(folder):
-    listing = FolderImageFiles(folder / "train", ["cat", "dog"])
-    attributes = [
-        value for value in vars(listing).values() if isinstance(value, list | tuple | dict | set)
-    ]
-    assert max(map(len, attributes)) == 2  # the class folders
+    assert list_images(tmp_path) == ["a.jpg", "b.JPEG", "images/a.png"]
 
 
 @pytest.mark.parametrize(
@@ -272,7 +221,7 @@ def test_the_image_size_is_the_files_own_or_that_of_photographs(
     assert (data.image_size, data.augmentation.kind) == (expected, augmentation)
     (batch,) = batches(data, 1)
     assert batch.pixels.shape == (4, 3, expected, expected)
-    for images, labels in ValidationLoader(data, 2, 0):
+    for images, labels in validation(data, 2, 0):
         assert images.shape == (len(labels), 3, expected, expected)
 
 
@@ -313,25 +262,6 @@ def test_a_large_photograph_is_decoded_at_reduced_size(tmp_path, suffix, shape):
     assert data.val[0][0].shape == (32, 32, 3)
 
 
-@pytest.mark.parametrize("mode", ["RGB", "L"])
-@pytest.mark.parametrize("times", [1, 2, 4, 8])
-@pytest.mark.parametrize(
-    "how", [{}, {"subsampling": 0}, {"subsampling": 1}, {"progressive": True}, {"quality": 30}]
-)
-def test_a_small_jpeg_has_the_pixels_that_pillow_gives(monkeypatch, mode, times, how):
-    file = io.BytesIO()
-    picture(32 * times, 32 * times, seed=times, mode=mode).save(file, "JPEG", **how)
-    preprocessing = Preprocessing(
-        size=32 // min(times, 2), resize=32, mean=(0,) * len(mode), std=(1,) * len(mode)
-    )
-    fit = ImageDecoder(preprocessing, keeps_whole=times > 1)  # which decodes at twice the size
-    assert fit._decode_jpeg(file.getvalue()) is not None
-    pixels = fit.decode(file.getvalue())
-    assert pixels.shape == (32, 32, len(mode))
-    monkeypatch.setattr("simplejpeg.is_jpeg", lambda file: False)  # so that Pillow decodes it
-    assert np.array_equal(pixels, fit.decode(file.getvalue()))
-
-
 @pytest.mark.parametrize(
     ("size", "passes", "shown"), [(128, 29, 0.35), (128, 30, 0.08), (32, 5, None)]
 )
@@ -347,7 +277,7 @@ def test_validation_shows_the_middle_where_training_shows_crops(tmp_path, train,
     # a little more than the middle 32/37 of the shorter side, offset by whole pixels
     image[3:66, 39:101] = 255
     Image.fromarray(image).save(folder / "val" / "cat" / "0.png")
-    ((images, labels),) = ValidationLoader(open_data(str(folder), 32, augmentation), 8, 0)
+    ((images, labels),) = validation(open_data(str(folder), 32, augmentation), 8, 0)
     assert labels.tolist() == [0, 1]
     assert torch.allclose(
         images[0].mean((1, 2)), torch.tensor([(1 - 0.485) / 0.229, 0.544 / 0.224, 0.594 / 0.225])
@@ -355,16 +285,6 @@ def test_validation_shows_the_middle_where_training_shows_crops(tmp_path, train,
 
 
 # Batches
-
-
-def test_the_datasets_can_be_sent_to_workers_that_are_spawned_as_on_windows_and_macos(folder):
-    data = open_data(str(folder))
-    for sent, key in (
-        (ShardBatchDataset(data, seed=0, batch_size=2, shards=2), (1, 3)),
-        (TrainingBatchDataset(data, seed=0), (1, [0, 2])),
-    ):
-        received = pickle.loads(pickle.dumps(sent))
-        assert torch.equal(received[key].pixels, sent[key].pixels)
 
 
 @pytest.mark.processes
@@ -378,7 +298,7 @@ def test_the_number_of_workers_changes_no_bit(tmp_path, kind):
             str(make_folder(tmp_path, size=size, suffix="jpg")), None if kind == "small" else 32
         )
     assert same(batches(data, 5, workers=0), batches(data, 5, workers=2))
-    inside, outside = (list(ValidationLoader(data, 100, workers)) for workers in (0, 2))
+    inside, outside = (list(validation(data, 100, workers)) for workers in (0, 2))
     assert all(
         torch.equal(a, b)
         for left, right in zip(inside, outside, strict=True)
@@ -386,20 +306,30 @@ def test_the_number_of_workers_changes_no_bit(tmp_path, kind):
     )
 
 
-@pytest.mark.processes
-@pytest.mark.parametrize("workers", [0, 2])
-def test_the_training_loader_gives_a_fixed_shard_the_same_batches_after_an_abandoned_pass_and_skip(
-    folder, workers
-):
+def test_the_datasets_can_be_sent_to_workers_that_are_spawned_as_on_windows_and_macos(folder):
     data = open_data(str(folder))
-    loader = TrainingLoader(data, seed=0, batch_size=2, workers=workers)
-    loader.wait_ready()
-    RepeatedLoader(lambda: (1, 2)).next_batch(loader)
-    resumed = RepeatedLoader(lambda: (1, 2))
-    resumed.resume(loader, samples=4, epoch=0)
-    drawn = [resumed.next_batch(loader) for _ in range(5)]
-    loader.close()
-    assert same(drawn, batches(data, 6, rank=1, ranks=2, batch_size=2)[1:])
+    sent = TrainingImages(data, seed=0)
+    assert same([pickle.loads(pickle.dumps(sent)).batch(1, [0, 2])], [sent.batch(1, [0, 2])])
+    pickle.dumps(validation_loader(data, 2, 0).collate_fn)
+
+
+@pytest.mark.processes
+def test_the_epoch_reaches_persistent_workers(folder):
+    data = open_data(str(folder))
+    loader = training_loader(data, seed=0, batch_size=4, workers=1)
+    for epoch in range(2):
+        loader.dataset.set_epoch(epoch)
+        loaded = list(loader)
+        expected = [TrainingImages(data, seed=0).batch(epoch, batch.indices) for batch in loaded]
+        assert same(loaded, expected)
+
+
+@pytest.mark.linux  # other systems allow only names in Unicode
+def test_names_of_any_bytes_are_found_again(tmp_path):
+    name = os.fsencode(tmp_path) + b"/train/cat/\xff\xfe.png"
+    make_folder(tmp_path, train=1, val=1)
+    os.rename(tmp_path / "train" / "cat" / "0.png", name)
+    assert bytes(ImageFiles.find(tmp_path / "train", ["cat", "dog"]).path(0)) == name
 
 
 def test_seed_and_rank_change_order_and_augmentation(folder):
@@ -432,7 +362,7 @@ def test_making_batches_leaves_the_training_thread_s_random_numbers_alone(folder
 
 
 def test_validation_shows_every_image_once_in_order_and_unchanged(folder):
-    shown = list(ValidationLoader(open_data(str(folder)), 4, 0))
+    shown = list(validation(open_data(str(folder)), 4, 0))
     assert [len(labels) for _, labels in shown] == [4, 2]
     assert torch.cat([labels for _, labels in shown]).tolist() == [0, 0, 0, 1, 1, 1]
     expected = np.asarray(Image.open(folder / "val" / "dog" / "2.png")) / 255
@@ -458,8 +388,8 @@ def damage(path: Path, how: str) -> None:
     ("how", "reason"),
     [
         ("truncated", "truncated"),
-        ("empty", "is not an image in a supported format, such as JPEG or PNG"),
-        ("text", "is not an image in a supported format, such as JPEG or PNG"),
+        ("empty", "is not an image in a supported format"),
+        ("text", "is not an image in a supported format"),
         ("missing", "No such file or directory"),
     ],
 )
@@ -471,27 +401,27 @@ def test_an_unreadable_training_image_is_named_and_replaced_by_the_next(
     damage(folder / "train" / "cat" / f"5.{suffix}", how)
     (batch,) = batches(data, 1, batch_size=12)
     assert len(batch.skipped) == 1
-    assert batch.skipped[0].startswith(f"train/cat/5.{suffix}: ")
+    assert batch.skipped[0].startswith(f"{folder / 'train' / 'cat' / '5'}.{suffix}: ")
     assert reason in batch.skipped[0]
     assert batch.labels.sum() == 7  # the first dog stands in for the last cat
 
 
-@pytest.mark.parametrize(
-    ("limit", "reason"),
-    [
-        ("preprocessing.MAX_PIXELS", "has 400 x 300 pixels. Scale it down: at most 0.1 million"),
-        ("images.MAX_BYTES", "is larger than"),
-    ],
-)
-def test_an_image_that_would_take_too_much_memory_is_skipped_and_says_why(
-    folder, monkeypatch, limit, reason
-):
+def test_an_unreadable_validation_image_is_left_out_and_named(folder):
     data = open_data(str(folder))
-    picture(400, 300, seed=0).save(folder / "train" / "cat" / "5.png")
-    monkeypatch.setattr(f"lasgd.recipe.data.{limit}", 100_000)
-    (batch,) = batches(data, 1, batch_size=12)
-    assert len(batch.skipped) == 1
-    assert batch.skipped[0].startswith(f"train/cat/5.png: {reason}")
+    for index in range(3):
+        damage(folder / "val" / "cat" / f"{index}.png", "truncated")
+    cats, dogs = validation_loader(data, 3, 0)
+    assert (len(cats.labels), len(cats.skipped), dogs.labels.tolist()) == (0, 3, [1, 1, 1])
+
+
+def test_a_dataset_of_which_nothing_can_be_read_is_an_error(folder):
+    data = open_data(str(folder))
+    for file in (*(folder / "train").glob("*/*"), *(folder / "val").glob("*/*")):
+        damage(file, "text")
+    with pytest.raises(DataError, match=r"too many unreadable images: .*train"):
+        batches(data, 1, batch_size=1)[0].on("cpu")
+    with pytest.raises(DataError, match=r"no validation image can be read: .*0.png"):
+        evaluate(build_model("cnn4", num_classes=2, channels=3), data, workers=0)
 
 
 def test_the_replacement_is_the_same_every_time(folder):
@@ -504,45 +434,13 @@ def test_the_replacement_is_the_same_every_time(folder):
     assert len(set(first[0].skipped)) == 3
 
 
-def test_an_unreadable_validation_image_is_left_out_and_named(folder):
-    data = open_data(str(folder))
-    for index in range(3):
-        damage(folder / "val" / "cat" / f"{index}.png", "truncated")
-    shown = ValidationLoader(data, 3, 0)
-    assert [labels.tolist() for _, labels in shown] == [[1, 1, 1]]
-    assert [name.split(":")[0] for name in shown.skipped] == [
-        f"val/cat/{index}.png" for index in range(3)
-    ]
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize("workers", [0, 1])
-def test_a_dataset_of_which_nothing_can_be_read_is_an_error(folder, workers):
-    data = open_data(str(folder))
-    for file in (*(folder / "train").glob("*/*"), *(folder / "val").glob("*/*")):
-        damage(file, "truncated")
-    with pytest.raises(
-        DataError, match=r"^12 training images in a row cannot be read: .*train/.*and 9 more"
-    ):
-        batches(data, 1, workers=workers)
-    with pytest.raises(DataError, match=r"no validation image can be read: 'val/cat/0.png"):
-        list(ValidationLoader(data, 4, workers))
-
-
-def test_looking_for_a_readable_image_ends_after_a_hundred(folder, monkeypatch):
-    monkeypatch.setattr(data_module, "MAX_CONSECUTIVE_UNREADABLE", 2)
-    data = open_data(str(folder))
-    for index in range(6):
-        damage(folder / "train" / "cat" / f"{index}.png", "text")
-    with pytest.raises(DataError, match=r"2 training images in a row cannot be read"):
-        batches(data, 1, batch_size=12)
-
-
 @pytest.mark.parametrize(("split", "images"), [("train", 12), ("val", 6)])
 def test_a_folder_of_unreadable_files_is_refused_when_it_is_opened(folder, split, images):
     for file in (folder / split).glob("*/*"):
         damage(file, "text")
-    with pytest.raises(DataError, match=rf"{split}: none of the {images} images tried can be read"):
+    with pytest.raises(
+        DataError, match=rf"none of the images tried can be read: .*{split}.* {images - 3} more"
+    ):
         open_data(str(folder))
 
 
@@ -550,9 +448,7 @@ def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
     shutil.rmtree(folder / "val")
     (folder / "val").mkdir()
     (folder / "val" / "ILSVRC2012_val_00000001.JPEG").touch()
-    with pytest.raises(
-        DataError, match=r"val: contains no class folders.*image-classifier.md shows how to sort"
-    ):
+    with pytest.raises(DataError, match=r"val: found no images.*image-classifier.md"):
         open_data(str(folder))
 
 
@@ -564,8 +460,9 @@ def test_the_error_for_unsorted_imagenet_explains_how_to_sort_it(folder):
 @pytest.mark.skipif(
     not (EXAMPLES / "tiny-imagenet-20.tar.xz").exists(), reason=f"no example data in {EXAMPLES}"
 )
-def test_a_real_archive_opens_and_gives_batches(tmp_path):
-    data = open_data(str(EXAMPLES / "tiny-imagenet-20.tar.xz"), cache=tmp_path)
+def test_a_real_archive_opens_and_gives_batches(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    data = open_data(str(EXAMPLES / "tiny-imagenet-20.tar.xz"))
     assert (len(data.classes), len(data.train), len(data.val)) == (20, 10_000, 1_000)
     assert (data.image_size, data.channels, data.augmentation.kind) == (64, 3, "shift")
     drawn = batches(data, 20, batch_size=32, workers=1)

@@ -10,9 +10,8 @@ import pytest
 from PIL import Image
 
 from lasgd.library.common.errors import DataError
-from lasgd.recipe.data import layout
+from lasgd.recipe.data import dataset
 from lasgd.recipe.data.dataset import open_data, open_validation
-from lasgd.recipe.dataset_consistency import describe_dataset
 
 COUNTS = {"bus": 20, "ship": 2, "train": 10, "tram": 1}
 
@@ -57,40 +56,26 @@ def test_the_same_fifth_of_each_class_is_held_out_in_every_layout(
     assert contents(evaluated.val) == contents(data.val)
 
 
-@pytest.mark.parametrize(
-    "classes_in, images", [("", 33), ("vehicles", 33), ("train", 7), ("vehicles/train", 7)]
-)
-def test_of_another_dataset_all_images_are_evaluated_unless_they_are_its_training_split(
-    tmp_path, classes_in, images
+@pytest.mark.parametrize("classes_in", ["", "vehicles", "train", "vehicles/train"])
+def test_of_another_dataset_without_a_validation_split_all_images_are_evaluated(
+    tmp_path, classes_in
 ):
-    write_classes(
-        tmp_path / classes_in,
-        counts := {name.replace("train", "taxi"): n for name, n in COUNTS.items()},
-    )
-    assert (
-        len(
-            open_validation(
-                str(tmp_path), tuple(counts), open_data(str(tmp_path)).preprocessing
-            ).val
-        )
-        == images
-    )
+    write_classes(tmp_path / classes_in)
+    preprocessing = open_data(str(tmp_path)).preprocessing
+    assert len(open_validation(str(tmp_path), tuple(COUNTS), preprocessing).val) == 33
 
 
-def test_hosts_whose_held_out_images_differ_have_different_descriptions(tmp_path):
+def test_hosts_whose_held_out_images_differ_have_different_fingerprints(tmp_path):
     first = open_data(str(write_classes(tmp_path / "a" / "train").parent))
     shutil.copytree(tmp_path / "a", tmp_path / "b")
-    assert describe_dataset(open_data(str(tmp_path / "b"))) == describe_dataset(first)
-    (tmp_path / "b" / first.val.files.name(0)).write_bytes(b"")
-    assert describe_dataset(open_data(str(tmp_path / "b"))) != describe_dataset(first)
+    assert open_data(str(tmp_path / "b")).fingerprint() == first.fingerprint()
+    (tmp_path / "b" / first.val.files.path(0).relative_to(tmp_path / "a")).write_bytes(b"")
+    assert open_data(str(tmp_path / "b")).fingerprint() != first.fingerprint()
 
 
 @pytest.mark.parametrize(
     "classes_in, other",
     [
-        ("train", "val"),
-        ("Train", "Val"),
-        ("vehicles/Train", "vehicles/val"),
         ("", "__MACOSX/bus"),
         ("vehicles", "__MACOSX/vehicles/train/x"),
         ("", "train/steam"),
@@ -111,7 +96,7 @@ def test_a_folder_without_images_changes_neither_the_classes_nor_the_splits(
 
 def test_a_large_dataset_holds_out_a_smaller_share():
     labels = np.repeat([0, 1], [150_000, 50_000])
-    assert np.bincount(labels[layout.hold_out(labels)]).tolist() == [7500, 2500]
+    assert np.bincount(labels[dataset.hold_out(labels)]).tolist() == [7500, 2500]
 
 
 @pytest.mark.parametrize("name", ["val", "valid", "validation", "Val", "VALIDATION"])
@@ -151,6 +136,5 @@ def test_images_are_named_alike_on_all_systems_because_ranks_compare_the_names(t
     data = open_data(str(tmp_path))
     # Windows would ignore the case, and a backslash would sort after the digits.
     expected = ["Z/1.png", "a/B.png", "a/a/1.png", "a/a0.png"]
-    for split, images in (("Train", data.train), ("VAL", data.val)):
-        names = [images.files.name(index) for index in range(len(images))]
-        assert names == [f"{split}/{path}" for path in expected]
+    for images in (data.train, data.val):
+        assert [name.decode() for name in images.files.names] == expected

@@ -4,9 +4,7 @@ prediction.
 
 from __future__ import annotations
 
-import io
-import struct
-import zlib
+import shutil
 
 import numpy as np
 import pytest
@@ -27,6 +25,7 @@ def decoded(tmp_path, *images, **options):
         (tmp_path / split / "a").mkdir(parents=True)
         for index, image in enumerate(images):
             image.save(tmp_path / split / "a" / f"{index}.png", **options)
+    shutil.copytree(tmp_path / "train" / "a", tmp_path / "train" / "b")
     data = open_data(str(tmp_path))
     pixels = data.train[0][0]
     assert np.array_equal(pixels, data.val[0][0])
@@ -48,48 +47,16 @@ def drawing(kind, ink):
         image = Image.frombytes("P", (8, 8), INK.astype(np.uint8).tobytes())
         image.putpalette([ink] * 6)
         return image, {"transparency": 0}
-    if kind == "I;16":
-        return Image.fromarray(np.where(INK, ink * 257, 40_000).astype(np.uint16)), {
-            "transparency": 40_000
-        }
     return keyed.convert(kind), {"transparency": nearly if kind == "L" else (nearly,) * 3}
 
 
 @pytest.mark.parametrize("ink, background", [(0, 255), (128, 255), (255, 0)])
-@pytest.mark.parametrize("kind", ["RGBA", "LA", "P", "L", "RGB", "I;16"])
+@pytest.mark.parametrize("kind", ["RGBA", "LA", "P", "L", "RGB"])
 def test_ink_on_a_transparent_background_is_composited_onto_a_contrasting_one(
     tmp_path, kind, ink, background
 ):
     image, options = drawing(kind, ink)
     assert np.array_equal(decoded(tmp_path, image, **options)[1], np.where(INK, ink, background))
-
-
-def one_row_png(bits, color_type, row, key):
-    """Returns a PNG file of two pixels with a transparent color, which Pillow cannot write."""
-    chunks = {
-        b"IHDR": struct.pack(">IIBBBBB", 2, 1, bits, color_type, 0, 0, 0),
-        b"tRNS": key,
-        b"IDAT": zlib.compress(b"\0" + row),
-        b"IEND": b"",
-    }
-    file = b"\x89PNG\r\n\x1a\n"
-    for kind, content in chunks.items():
-        file += len(content).to_bytes(4) + kind + content + zlib.crc32(kind + content).to_bytes(4)
-    return io.BytesIO(file)
-
-
-@pytest.mark.parametrize(
-    "bits, color_type, row, key",
-    [
-        (2, 0, b"\x10", b"\0\1"),
-        (4, 0, b"\x01", b"\0\1"),
-        (16, 2, bytes(6) + b"\5\0" * 3, b"\5\0" * 3),
-    ],
-)
-def test_a_transparent_color_is_composited_at_every_bit_depth(bits, color_type, row, key):
-    preprocessing = Preprocessing(size=1, resize=1, mean=(0.0,), std=(1.0,))
-    with Image.open(one_row_png(bits, color_type, row, key)) as image:
-        assert np.array(preprocessing.load(image)).tolist() == [[0, 255]]
 
 
 def test_black_and_white_ink_in_one_image_get_a_gray_background(tmp_path):

@@ -40,7 +40,6 @@ from lasgd.library.runtime.membership.broadcast import (
 from lasgd.library.runtime.membership.initial_sync import compare_details
 from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.state_dict import wait_loaded_states
-from lasgd.recipe import dataset_consistency
 
 FREE_DISK_BYTES = 2**16
 
@@ -226,35 +225,27 @@ SCALARS = {
 }
 SCALARS |= {"checkpoint": 1, "evaluation": 0, "epochs_done": 0, "is_within_epoch": True}
 POSITION = {"size": 100, "seed": 7, "trained": [[0, 20]]}
-DATASET_LINES = [["a line"]] * 5
 
 
 @contextlib.contextmanager
 def gathered_values() -> Process:
-    """The first message selects an exchange: a resumed state, the final scalars, or the comparison
-    of datasets.
-    """
+    """The first message selects an exchange: a resumed state, or the final scalars."""
 
     def process(data: bytes) -> None:
         kind, *exchanges = messages_of(data)
         group = group_of(sequence(*exchanges))
         if kind == b"state":
             wait_loaded_states(group, "", SCALARS, POSITION, 0.0)
-        elif kind == b"scalars":
-            ScalarReducer(group, 0.0)._wait_exchanged()
         else:
-            dataset_consistency.wait_same_data(group, "images", None, 0.0)
+            ScalarReducer(group, 0.0)._wait_exchanged()
 
-    with mock.patch.object(dataset_consistency, "describe_dataset", lambda data: DATASET_LINES):
-        yield process
+    yield process
 
 
 def gathered_value_seeds() -> list[bytes]:
-    digests = [dataset_consistency._digest(lines[0]) for lines in DATASET_LINES]
     return [
         sequence(b"state", ["", SCALARS | {"rank": 1}, POSITION]),
         sequence(b"scalars", [[12345, 1, 0.5]]),
-        sequence(b"data", ["images", digests], ["00000000"], "another line"),
     ]
 
 
@@ -265,13 +256,11 @@ def rank_reports() -> Process:
     def process(data: bytes) -> None:
         payload, *timelines = messages_of(data)
         report = RankReport.from_bytes(payload, "rank 1")
-        assert_printable("".join(report.notes + report.skipped_images))
+        assert_printable("".join(report.notes))
         RankReport.model_validate_json(report.model_dump_json())  # run.json must remain readable
         for content in timelines:
             received = timeline.Timeline.from_bytes(zlib.compress(content, level=0), "rank 1")
-            events = timeline._metadata_events(received)
-            events += timeline._interval_events(received, received.start_s or 0.0)
-            json.dumps(events, allow_nan=False)
+            json.dumps(received.intervals, allow_nan=False)
 
     yield process
 
@@ -279,12 +268,9 @@ def rank_reports() -> Process:
 def rank_report_seeds() -> list[bytes]:
     counters, intervals = RankCounters(batch_size=4), timeline.Timeline(1, capacity=1)
     counters.staleness.add(2)
-    intervals.start_s = 1.0
     for kind in ("compute", "round"):
         intervals.add(kind, 1.0, 1.5)
-    report = RankReport(
-        record=rank_record(1, counters, 3, 0.5, 100), notes=["a note"], skipped_images=["a.png"]
-    )
+    report = RankReport(record=rank_record(1, counters, 3, 0.5, 100), notes=["a note"])
     return [sequence(report.model_dump_json().encode(), zlib.decompress(intervals.to_bytes()))]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.lab.compare.plan import PlannedRun
-from lasgd.library.run_folder.records import read_metrics, read_run
+from lasgd.library.run_folder.records import read_lines, read_run
 
 
 @dataclass
@@ -36,7 +36,7 @@ class RunResult:
 def read_result(run: PlannedRun, folder: Path) -> RunResult:
     """Reads the folder of a finished run. Raises ConfigurationError if it is damaged."""
     record = read_run(folder)
-    metrics = read_metrics(folder / "metrics.jsonl")
+    metrics = read_lines(folder / "metrics.jsonl")
     result = RunResult(
         run.entry.label,
         run.condition,

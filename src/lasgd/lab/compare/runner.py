@@ -16,7 +16,13 @@ from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.signals import signal_handler
 from lasgd.library.run_folder.lock import is_locked, lock_folder
-from lasgd.library.run_folder.records import is_finished, read_json, write_json_atomically
+from lasgd.library.run_folder.records import (
+    is_finished,
+    read_json,
+    read_lines,
+    read_run,
+    write_json_atomically,
+)
 from lasgd.library.system.signals import STOP_SIGNALS
 from lasgd.recipe.settings import option
 
@@ -98,7 +104,7 @@ class ComparisonRunner:
 
     def _execute(self, run: PlannedRun) -> RunResult:
         folder = self._out / run.folder
-        if is_finished(folder):
+        if _is_evaluated(folder):
             return read_result(run, folder)
         if is_locked(folder):
             raise ConfigurationError(f"an earlier run still uses {folder}. Wait for it to end.")
@@ -107,11 +113,19 @@ class ComparisonRunner:
         log = folder.with_name(f"{folder.name}.log")
         print_line(f"training {folder}")
         code = wait_command(run.command(self._plan.shared, folder), log)
-        if is_finished(folder):
+        if _is_evaluated(folder):
             return read_result(run, folder)
         error = f"exit code {code}, see {log}"
         print_line(f"the run has failed: {error}")
         return RunResult(run.entry.label, run.condition, run.seed, run.lr, error)
+
+
+def _is_evaluated(folder: Path) -> bool:
+    """Returns whether a run has finished, and has not been interrupted in its evaluation."""
+    metrics = read_lines(folder / "metrics.jsonl")
+    return (
+        is_finished(folder) and bool(metrics) and metrics[-1]["samples"] >= read_run(folder).samples
+    )
 
 
 def wait_command(argv: Sequence[str], log: Path) -> int:

@@ -12,32 +12,35 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+from lasgd.lab.simulator.batches import ShardBatches
 from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig, build_cluster
 from lasgd.launcher.processes.safe_output import print_line
+from lasgd.library.algorithms import registry
 from lasgd.library.common import devices
-from lasgd.library.common.errors import ConfigurationError, DivergenceError, LasgdError
+from lasgd.library.common.errors import ConfigurationError, DivergenceError
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
+from lasgd.library.core.outer_momentum import split_sgd_momentum
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_distance import consensus_distance
 from lasgd.library.core.run_state import EndReason
-from lasgd.library.recording.rank_reports import RankReport, WarningLog, build_record, rank_record
-from lasgd.library.run_folder.records import write_json_atomically
-from lasgd.library.run_folder.timeline import Timeline
+from lasgd.library.recording.rank_reports import RankReport, build_record, rank_record
+from lasgd.library.run_folder.model_file import save_model
+from lasgd.library.run_folder.records import write_json_atomically, write_run
+from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.library.system.host_memory import available_bytes
 from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import Batch, MultiRankBatchLoader
+from lasgd.recipe.classifier import save_classifier
+from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.data.dataset import ImageSplits
-from lasgd.recipe.display.live import ProgressDisplay, print_summary
-from lasgd.recipe.eval_snapshots import EvalSnapshot, EvalSnapshotStore
-from lasgd.recipe.evaluation import ResultWriter, recorded_settings
-from lasgd.recipe.settings import SimulationSettings
+from lasgd.recipe.display.summary import print_summary
+from lasgd.recipe.evaluation import SkippedImages, evaluate_run, save_snapshot
+from lasgd.recipe.settings import SimulationSettings, TrainSettings
 from lasgd.recipe.setup import (
     budget,
-    make_algorithm,
     make_model,
     make_optimizer,
     open_dataset,
@@ -57,8 +60,8 @@ class SimulatedRecipeTrainer:
         rank: int,
         settings: SimulationSettings,
         model: nn.Module,
-        batches: MultiRankBatchLoader,
-        notes: WarningLog,
+        batches: ShardBatches,
+        skipped: SkippedImages,
         pool: Executor | None,
     ):
         """Creates the optimizer and the random number generator of one rank.
@@ -71,7 +74,7 @@ class SimulatedRecipeTrainer:
         self._rank = rank
         self._settings = settings
         self._batches = batches
-        self._notes = notes
+        self._skipped = skipped
         self._device = next(model.parameters()).device
         self._pool = pool
         self._pending_loss: Future[Tensor] | None = None
@@ -80,7 +83,7 @@ class SimulatedRecipeTrainer:
     def begin(self) -> None:
         """Takes the next batch, and submits its gradient to the thread pool, if there is one."""
         self._batch = self._batches.take(self._rank)
-        self._notes.add_skipped(self._batch.skipped)
+        self._skipped.add(self._batch.skipped)
         if self._pool is not None:
             self._pending_loss = self._pool.submit(self._compute, self._batch)
 
@@ -125,11 +128,9 @@ class SimulatedRun:
     """
 
     def __init__(self, settings: SimulationSettings, out: Path, stack: ExitStack):
-        """`stack` releases the data loader and the threads."""
-        self._begin_s = time.perf_counter()
+        """`stack` releases the threads."""
         self._settings = settings
         self._out = out
-        self._notes = WarningLog()
         self._data = open_dataset(settings)
         model = make_model(settings, self._data).to(devices.select_device(settings.device))
         layout = FlatLayout(model)
@@ -153,16 +154,9 @@ class SimulatedRun:
     def _create_trainers(self, model: nn.Module, stack: ExitStack) -> list[SimulatedRecipeTrainer]:
         settings = self._settings
         ranks = settings.world_size
-        batches = MultiRankBatchLoader(
-            self._data,
-            seed=settings.seed,
-            ranks=ranks,
-            batch_size=settings.batch_size,
-            workers=settings.workers,
-            fixed_shards=not self._simulation.algorithm.supports_elastic,
-            note=self._notes.add,
-        )
-        stack.callback(batches.close)
+        shards = 1 if self._simulation.algorithm.supports_elastic else ranks
+        batches = ShardBatches(self._data, settings.seed, settings.batch_size, shards)
+        skipped = SkippedImages(self._out)
         pool = None
         threads = min(usable_cores(), ranks)
         if may_compute_ahead(model, self._data) and threads > 1:
@@ -171,7 +165,7 @@ class SimulatedRun:
             )
             stack.callback(pool.shutdown, cancel_futures=True)
         return [
-            SimulatedRecipeTrainer(rank, settings, copy.deepcopy(model), batches, self._notes, pool)
+            SimulatedRecipeTrainer(rank, settings, copy.deepcopy(model), batches, skipped, pool)
             for rank in range(ranks)
         ]
 
@@ -207,30 +201,34 @@ class SimulatedRun:
         if len(self._run_states) > 1:  # independent ranks do not share an end
             virtual_s = max(rank.left_s or 0.0 for rank in self._cluster.ranks)
         digests = {replica.layout.content_digest() for replica in self._replicas}
+        budget_in_samples = {"samples": self._simulation.samples, "epochs": None}
         record = build_record(
             self._reports(),
             run_state,
             status="finished",
             condition=str(settings.simulated_condition),
-            settings=recorded_settings(settings, self._simulation.samples),
+            settings=settings.model_dump(mode="json") | budget_in_samples,
             link_emulation="virtual",
             fragments=len(self._replicas[0].fragments),
-            start_s=self._first_step_s - self._begin_s,
             wall_s=time.perf_counter() - self._first_step_s,
             virtual_s=virtual_s,
             replicas_identical=len(digests) == 1,
         )
-        models = [self._trainers[0].model]
-        display = ProgressDisplay("")  # prints nothing unless it is entered
-        writer = ResultWriter(self._out, settings, self._data, models, display, lambda: False)
-        writer.write(
-            record,
-            self._timelines,
+        model = self._trainers[0].model
+        save_model(self._out, model.state_dict())
+        save_classifier(self._out, settings, self._data)
+        write_chrome_trace(self._out / "timeline.json.gz", self._timelines)
+        write_run(self._out, record)
+        evaluate_run(
+            self._out,
+            model,
+            self._data,
+            settings.workers,
             wall_s=record.wall_s,
             virtual_s=virtual_s + self._cluster.average_s,
             consensus=consensus_distance(self._replicas),
         )
-        print_summary(record.model_dump(mode="json"), out=str(self._out))
+        print_summary(self._out)
 
     def _reports(self) -> list[RankReport]:
         records = []
@@ -240,14 +238,8 @@ class SimulatedRun:
             else:
                 rounds = self._run_states[index % len(self._run_states)].round
             record = rank_record(index, rank.counters, rounds, rank.compute_s, rank.bytes_sent)
-            records.append(record)
-        # All ranks share one warning log, which the first one reports.
-        first = RankReport(
-            record=records[0],
-            notes=self._notes.messages,
-            skipped_images=list(self._notes.skipped_images),
-        )
-        return [first, *(RankReport(record=record) for record in records[1:])]
+            records.append(RankReport(record=record))
+        return records
 
     def _record(self, rank: int, kind: str, begin_s: float, end_s: float) -> None:
         self._timelines[rank].add(kind, begin_s, end_s)
@@ -257,13 +249,31 @@ class SimulatedRun:
         virtual_s = self._cluster.now_s
         print_line(f"{mean.samples:,} samples after {virtual_s:,.1f} virtual seconds")
         consensus = consensus_distance(self._replicas)
-        snapshot = EvalSnapshot(
-            mean.vector, mean.samples, wall_s, virtual_s=virtual_s, consensus=consensus
+        # The mean lacks integer buffers, so the state dict takes those of a replica.
+        weights = self._replicas[0].layout.state_dict(self._trainers[0].model, mean.vector)
+        save_snapshot(
+            self._out,
+            weights,
+            mean.samples,
+            wall_s=wall_s,
+            virtual_s=virtual_s,
+            consensus=consensus,
         )
-        try:
-            EvalSnapshotStore(self._out).save(snapshot)
-        except LasgdError as error:
-            self._notes.add(str(error))
+
+
+def make_algorithm(settings: TrainSettings) -> registry.Algorithm:
+    """Returns the algorithm that `attach` would use. Raises ConfigurationError for its settings."""
+    momentum = settings.momentum
+    options = settings.explicit_algorithm_settings()
+    if settings.supports_outer_momentum:
+        momentum, options = split_sgd_momentum(
+            momentum, settings.replicas, settings.fragments, options
+        )
+    algorithm = registry.find(settings.algorithm, options)
+    # Both calls only check the settings.
+    algorithm.wire(settings.wire)
+    algorithm.check_momentum(momentum)
+    return algorithm
 
 
 def _configure(

@@ -155,13 +155,6 @@ def distributed_backend(device: torch.device) -> str:
     return {"cuda": "nccl", "xpu": "xccl"}.get(device.type, "gloo")
 
 
-def unique_id(device: torch.device) -> str:
-    """Returns a text that identifies a GPU among all machines, or "" if there is none."""
-    if not has_streams(device):
-        return ""
-    return str(_module(device).get_device_properties(device).uuid)
-
-
 # Memory
 
 

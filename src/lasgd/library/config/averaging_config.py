@@ -46,8 +46,6 @@ class AveragingConfig:
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""
 
-    evaluations: int = 0
-    """Divides the budget into this many intervals, after which `lasgd train` evaluates."""
     checkpoints: int = 0
     """Divides the budget into this many intervals. `checkpoint_due` is incremented after each but
     the last."""
@@ -70,7 +68,7 @@ class AveragingConfig:
     static run inside a cluster, and otherwise ZeroMQ."""
 
     def __post_init__(self) -> None:
-        check_integers(0, evaluations=self.evaluations, checkpoints=self.checkpoints)
+        check_integers(0, checkpoints=self.checkpoints)
         check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
         check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
         check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)

@@ -22,5 +22,5 @@ The other modules serve those, and can be read by topic:
     faults               replica_health, replica_recovery, membership_transition
     data                 ranges, sample_schedule, sample_cursor
     external writes      external_writes, write_detector
-    analysis             replica_distance, stability_analysis
+    analysis             replica_distance
 """

@@ -97,10 +97,6 @@ class MeanCollector:
         """
         self._callback = callback
 
-    def resume_from(self, evaluation: int) -> None:
-        """Skips the evaluations up to number `evaluation`, which precede this rank's start."""
-        self._evaluation = evaluation
-
     def is_wanted(self, run_state: SharedRunState) -> bool:
         """Returns whether `mean_weights` or an evaluation that is due needs the current mean."""
         if self._latest is not None or self._collecting is not None:

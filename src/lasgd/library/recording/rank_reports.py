@@ -6,13 +6,11 @@ Real runs, simulated runs and the benchmarks of other libraries all build their 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from lasgd.library.common.errors import escape_controls
 from lasgd.library.common.protocol import decode, malformed, require
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import SharedRunState
@@ -26,41 +24,13 @@ from lasgd.library.run_folder.records import (
 )
 
 
-@dataclass
-class WarningLog:
-    """Collects the non-fatal problems of one rank for run.json. Any thread may add to it."""
-
-    emit: Callable[[str], None] | None = None
-    """Called with each new message, for example to print it."""
-    messages: list[str] = field(default_factory=list)
-    skipped_images: dict[str, None] = field(default_factory=dict)  # an ordered set
-
-    def add(self, message: str) -> None:
-        """Records a warning, such as a checkpoint that was skipped because the disk is full."""
-        message = escape_controls(message)  # file names may contain arbitrary bytes
-        self.messages.append(message)
-        if self.emit is not None:
-            self.emit(message)
-
-    def add_skipped(self, images: Sequence[str]) -> None:
-        """Records the names of images that could not be decoded, without duplicates."""
-        self.skipped_images.update(dict.fromkeys(images))
-
-    @property
-    def lines(self) -> list[str]:
-        """The skipped images and the warnings, as lines for the progress display."""
-        # The copy is needed because another thread may add an image during the iteration.
-        return [f"skipped image {name}" for name in list(self.skipped_images)] + self.messages
-
-
 class RankReport(BaseModel):
     """The statistics and warnings that one rank contributes to run.json."""
 
     record: RankSummary
-    padded_steps: int = 0  # local steps that were padded to an emulated duration
-    overruns: int = 0  # padded steps that computed for longer than that duration
-    skipped_images: list[str] = []
     notes: list[str] = []
+    dtypes: list[str] = []  # of the final weights
+    digest: str = ""
 
     @classmethod
     def from_bytes(cls, payload: bytes, sender: str) -> RankReport:
@@ -102,23 +72,13 @@ def build_record(
 
     `run_state` is None for a run that was trained by another library.
     """
-    padded_steps = sum(report.padded_steps for report in reports)
-    overruns = sum(report.overruns for report in reports)
-    skipped_images: list[str] = []
-    notes: list[str] = []
-    for report in reports:
-        skipped_images += report.skipped_images
-        notes += [f"rank {report.record.rank}: {note}" for note in report.notes]
-
     record = RunRecord(
         algorithm=fields["settings"]["algorithm"],
         environment=environment(),
-        world_size=len(reports),
+        world_size=len(reports) if run_state is None else run_state.world_size,
         ranks=[report.record for report in reports],
         samples=sum(report.record.samples for report in reports),
-        padding_overrun=overruns / max(1, padded_steps),
-        skipped_images=list(dict.fromkeys(skipped_images)),
-        notes=notes,
+        notes=[note for report in reports for note in report.notes],
         **fields,
     )
     if run_state is None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.file_utils import atomic_write
-from lasgd.library.run_folder.progress import drop_current_state
+from lasgd.library.run_folder.progress import STATE_FILE
 from lasgd.library.run_folder.records import has_checkpoint, read_run
 from lasgd.library.system import files
 
@@ -33,11 +33,11 @@ def reopen_finished(out: Path) -> Path | None:
     try:
         target.mkdir(exist_ok=True)
         for path in (*out.glob("*.safetensors"), *out.glob("*.json")):
-            if path.name not in ("run.json", "settings.json"):
+            if path.name not in ("run.json", STATE_FILE):
                 _link_or_copy(path, target / path.name)
         with contextlib.suppress(FileNotFoundError):  # another rank was faster
             files.replace(out / "run.json", target / "run.json")
-            drop_current_state(out)
+            (out / STATE_FILE).unlink()
     except OSError as error:
         raise ConfigurationError(
             f"{out}: the finished model cannot be kept in {target}: {error.strerror}."
@@ -47,8 +47,7 @@ def reopen_finished(out: Path) -> Path | None:
 
 def has_smaller_budget(out: Path, samples: int | None, seconds: float | None) -> bool:
     """Returns whether `out` has checkpoints of a run of `attach` with less than this budget."""
-    # Only `lasgd train` writes settings.json.
-    if (out / "settings.json").exists() or not has_checkpoint(out):
+    if not has_checkpoint(out):
         return False
     try:
         settings = read_run(out).settings

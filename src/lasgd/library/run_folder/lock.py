@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
-import tempfile
 import time
 import zlib
 from collections.abc import Iterator, Sequence
@@ -13,13 +11,10 @@ from pathlib import Path
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.run_folder.progress import PROGRESS_FILE
 from lasgd.library.run_folder.records import (
-    file_version,
     has_checkpoint,
     is_finished,
-    is_safe_to_overwrite,
 )
 from lasgd.library.system import files
-from lasgd.library.system.terminal import quote_command
 
 POLL_INTERVAL_S = 0.05
 
@@ -60,91 +55,75 @@ def _in_use_error(path: Path) -> ConfigurationError:
 
 
 @contextlib.contextmanager
-def prepare_run_folder(
-    out: Path, resume: Path | None, multi_host: bool = False, extends: bool = False
-) -> Iterator[None]:
+def prepare_run_folder(out: Path, resumes: bool = False) -> Iterator[None]:
     """Creates the run folder of a command such as `lasgd train`, and locks it within the block.
 
-    `resume` is the folder of the run to continue, if any. It may be finished only if the command
-    `extends` it. Raises ConfigurationError if the run would overwrite the contents of `out`, if
-    another run is using it, or if there is no checkpoint to resume from.
+    Raises ConfigurationError if another run is using it, or if a new run would overwrite results.
     """
-    if resume is not None:
-        _check_resumable(resume, multi_host, extends)
-    resumes_in_place = resume is not None and out.exists() and out.samefile(resume)
     with contextlib.ExitStack() as stack:
         try:
             out.mkdir(parents=True, exist_ok=True)
-            # The lock comes first, so that no other run fills the folder after the check.
-            stack.enter_context(lock_folder(out))
-            if not resumes_in_place:
-                _check_overwritable(out)
+            if is_locked(out):
+                raise _in_use_error(out)
+            if not resumes:
+                check_unused(out)
+            # The ranks share the lock on the folder. That on logs/ keeps out a second command.
+            stack.enter_context(lock_folder(out, is_shared=True))
             (out / "logs").mkdir(exist_ok=True)
-            tempfile.TemporaryFile(dir=out).close()  # checks that the folder is writable
+            stack.enter_context(lock_folder(out / "logs"))
+            (out / PROGRESS_FILE).touch()
         except OSError as error:
             raise ConfigurationError(
                 f"--out: {out} cannot be used as a folder: {error.strerror or error}."
             ) from error
-        shutil.rmtree(out / "ranks", ignore_errors=True)  # the files of an earlier attempt
         yield
 
 
-def _check_resumable(folder: Path, multi_host: bool, extends: bool) -> None:
-    if is_finished(folder) and not extends:
+def check_unused(out: Path) -> None:
+    """Raises ConfigurationError if `out` has a checkpoint, results or other programs' files."""
+    has_results = (out / "model.safetensors").exists() or is_finished(out)
+    if has_results or has_checkpoint(out) or _has_foreign_files(out):
         raise ConfigurationError(
-            f"--resume: the run in {folder} is finished, there is nothing to continue. Its model "
-            f"is {folder / 'model.safetensors'}. To train longer, add a larger total of --epochs, "
-            "--samples or --seconds."
-        )
-    # With several hosts, another one may send the checkpoint.
-    if not multi_host and not has_checkpoint(folder):
-        raise ConfigurationError(
-            f"--resume: {folder} holds no checkpoint to continue from. Start a new run."
+            f"--out: {out} is not empty. Name another folder, remove it, or continue its run with "
+            "lasgd train --resume."
         )
 
 
-def _check_overwritable(out: Path) -> None:
-    if is_safe_to_overwrite(out):
-        return
-    hint = ""
-    if has_checkpoint(out) and not is_finished(out):
-        hint = f", or continue its run with lasgd train --resume {quote_command([str(out)])}"
-    raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it{hint}.")
+def _has_foreign_files(folder: Path) -> bool:
+    """Returns whether a folder has contents although no run has written to it."""
+    names = {path.name for path in folder.glob("*")} - {"checkpoints", "logs"}
+    return bool(names) and PROGRESS_FILE not in names  # the first file that every run creates
 
 
 class RankFolderLock:
     """Registers one rank in a run folder.
 
-    The rank locks ranks/RUN/RANK.lock while it is alive, and keeps its latest report in RANK.json
-    next to it. RUN is a hash of `run_id`.
+    The rank locks ranks/RUN/RANK.lock while it is alive. RUN is a hash of `run_id`.
 
-    Raises ConfigurationError if another run is using the folder. With `validate`, also raises it
-    unless the folder is empty or contains an unfinished run of `lasgd.attach(run=...)`.
+    Raises ConfigurationError if another run is using the folder, and unless the folder is empty or
+    contains an unfinished run.
     """
 
-    def __init__(self, folder: Path, rank: int, run_id: str, validate: bool = True):
+    def __init__(self, folder: Path, rank: int, run_id: str):
         self._rank = rank
         self._run_file = folder / "run.json"
         self._registry = folder / "ranks" / f"{zlib.crc32(run_id.encode()):08x}"
         # An error releases the locks that have been acquired so far. Otherwise `close` does.
         with contextlib.ExitStack() as locks:
             try:
-                self._register(folder, validate, locks)
+                self._register(folder, locks)
             except OSError as error:
                 raise ConfigurationError(
                     f"run: {folder} cannot be used as a folder: {error.strerror}."
                 ) from error
             self._locks = locks.pop_all()
-        self._initial_version = file_version(self._run_file)
 
-    def _register(self, folder: Path, validate: bool, locks: contextlib.ExitStack) -> None:
+    def _register(self, folder: Path, locks: contextlib.ExitStack) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        if validate:
-            # The lock is shared among the ranks, and excludes commands such as `lasgd train`.
-            _acquire(folder, locks, is_shared=True)
-            _check_reusable(folder)
-            # This file must exist before ranks/ does, so that the check passes on the other ranks.
-            (folder / PROGRESS_FILE).touch()
+        _acquire(folder, locks, is_shared=True)  # which shows that a run is in progress
+        _check_reusable(folder)
+        # This file must exist before ranks/ does, so that the check passes on the other ranks.
+        (folder / PROGRESS_FILE).touch()
 
         # The rank takes its own lock before it looks for those of other runs. Of two runs that
         # start at the same time, at least one therefore sees the other.
@@ -155,10 +134,7 @@ class RankFolderLock:
             if path.parent != self._registry and is_locked(path):
                 raise _in_use_error(folder)
 
-        # The report and run.json describe the previous attempt.
-        self._report_file(self._rank).unlink(missing_ok=True)
-        if validate:
-            self._run_file.unlink(missing_ok=True)
+        self._run_file.unlink(missing_ok=True)  # it describes the previous attempt
 
     def shares_folder_with(self, rank: int) -> bool:
         """Returns whether `rank` has registered in this folder, and not on another host's disk."""
@@ -179,28 +155,11 @@ class RankFolderLock:
             # The locks are read first. In the other order, a rank could write run.json and exit
             # between the two reads, and its file would be overwritten.
             is_lowest = not any(map(is_locked, lower_locks))
-            if file_version(self._run_file) != self._initial_version:
+            if self._run_file.exists():
                 return False
             if is_lowest:
                 return True
             time.sleep(POLL_INTERVAL_S)
-
-    def save_report(self, report: str) -> None:
-        """Replaces this rank's report file.
-
-        Ignores I/O errors, because the file is only read after a crash.
-        """
-        temporary = self._registry / f"{self._rank}.new"
-        with contextlib.suppress(OSError):
-            temporary.write_text(report, encoding="utf-8")
-            temporary.replace(self._report_file(self._rank))
-
-    def read_report(self, rank: int) -> bytes:
-        """Returns the latest report that `rank` has saved in the run folder.
-
-        Raises OSError if there is none.
-        """
-        return self._report_file(rank).read_bytes()
 
     def close(self) -> None:
         """Releases the locks and keeps the files. Calling it twice is harmless."""
@@ -209,9 +168,6 @@ class RankFolderLock:
 
     def _lock_file(self, rank: int) -> Path:
         return self._registry / f"{rank}.lock"
-
-    def _report_file(self, rank: int) -> Path:
-        return self._registry / f"{rank}.json"
 
 
 def _acquire(path: Path, locks: contextlib.ExitStack, is_shared: bool = False) -> None:
@@ -229,12 +185,9 @@ def _check_reusable(folder: Path) -> None:
         raise ConfigurationError(
             f"run: {folder} holds a finished run. Choose another folder or remove it{hint}."
         )
-    has_files = any(path.name != "checkpoints" for path in folder.iterdir())
-    # Every run has a progress file, but only `lasgd train` writes settings.json.
-    is_from_attach = (folder / PROGRESS_FILE).exists() and not (folder / "settings.json").exists()
-    if has_files and not is_from_attach:
+    if _has_foreign_files(folder):
         raise ConfigurationError(
-            f"run: {folder} is not empty and was not written by attach. Choose another folder."
+            f"run: {folder} is not empty and is not a run folder. Choose another folder."
         )
 
 

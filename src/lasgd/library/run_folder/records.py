@@ -4,16 +4,16 @@ A run folder contains:
 
 run.json           the settings, status and results of the run (`RunRecord`)
 metrics.jsonl      one line per evaluation (`append_metrics`)
-progress.jsonl     live statistics (progress.py)
+status.json        live statistics, and progress.jsonl their history (progress.py)
 timeline.json.gz   a trace of each rank's computation and communication (timeline.py)
 settings.json      the settings with which the run was started
 logs/              the output of each rank
-ranks/             the lock file and the latest report of each rank (lock.py)
+ranks/             the lock file of each rank (lock.py)
 checkpoints/       the state needed to resume the run
 model.safetensors  the final averaged model
 classifier.json    its class names and preprocessing (recipe/classifier.py)
 finished-at-N/     the results after N samples, if the run was then extended (extension.py)
-means/, replicas/  model snapshots to evaluate, which are deleted when the run has finished
+snapshots/         model snapshots to evaluate, which are deleted when the run has finished
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import json
 import math
 import os
 import platform
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -116,7 +117,7 @@ class RunRecord(_JsonRecord):
 
     status: Status
     algorithm: str
-    condition: str
+    condition: str = "fast"
     settings: dict[str, Any]
     environment: dict[str, Any]
     world_size: int
@@ -125,14 +126,8 @@ class RunRecord(_JsonRecord):
     virtual_s: float | None = None
     """The training time of a simulated run in virtual seconds, in which its ranks' times are
     measured as well."""
-    start_s: float = 0.0
-    """Seconds from the start of the leader to the first local step."""
-    finish_s: float = 0.0
-    """Seconds from the end of training until the results were written, evaluation included."""
     final: EvalResult | None = None
     """The validation results of the final model, or None if it was not evaluated."""
-    moving_average: EvalResult | None = None
-    """The validation results of the exponential moving average of the model (`--ema`)."""
     replicas_identical: bool | None = None
     """Whether all replicas were bitwise equal at the end, or None if they were not compared."""
     link_emulation: LinkEmulation = "none"
@@ -143,6 +138,7 @@ class RunRecord(_JsonRecord):
     wire: str | None = None
     """The wire format in use at the end of the run."""
     ranks: list[RankSummary] = []
+    """The ranks that have taken part until the end. After a failure, only the one that wrote it."""
     error: str | None = None
     health: list[HealthEvent] = []
     counted: dict[int, int] = {}
@@ -150,9 +146,6 @@ class RunRecord(_JsonRecord):
     `samples`."""
     members: list[MemberEvent] = []
     """The membership changes of an elastic run."""
-    augmentation: str | None = None
-    """The random transformations of the training images, in the words that `lasgd train` has
-    printed."""
     skipped_images: list[str] = []
     """The images that could not be decoded, each named once."""
     notes: list[str] = []
@@ -164,26 +157,6 @@ class RunRecord(_JsonRecord):
 def has_checkpoint(out: Path) -> bool:
     """Returns whether the run folder has a checkpoint shard, which is enough to resume from."""
     return any(find_paths(out, "checkpoints/*/rank-*-of-*.pt"))
-
-
-def is_safe_to_overwrite(out: Path) -> bool:
-    """Returns whether the folder is empty or has only the files of a run that left no results."""
-    # A killed process may have left the temporary file of an atomic write.
-    names = {entry.name for entry in out.iterdir() if not entry.name.endswith(".tmp")}
-    if not names <= {"settings.json", "logs", "ranks", "run.json", "progress.jsonl"}:
-        return False
-    try:
-        if "settings.json" in names and not _is_lasgd_settings(out / "settings.json"):
-            return False
-        return "run.json" not in names or read_run(out).status != "finished"
-    except ConfigurationError:
-        return False
-
-
-def _is_lasgd_settings(path: Path) -> bool:
-    """Returns whether a settings.json was written by lasgd, rather than by the user."""
-    values = read_json(path)
-    return isinstance(values, dict) and {"data", "model", "algorithm", "condition"} <= values.keys()
 
 
 def write_json_atomically(path: Path, obj: Any) -> None:
@@ -201,35 +174,9 @@ def write_run(out: Path, record: RunRecord) -> None:
     write_json_atomically(out / "run.json", record.model_dump(mode="json"))
 
 
-def write_unfinished(
-    out: Path,
-    settings: dict[str, Any],
-    world_size: int,
-    link_emulation: LinkEmulation,
-    status: Literal["failed", "interrupted"],
-    error: str,
-) -> None:
-    """Writes the run.json of a run that failed or was interrupted before it had results.
-
-    If the run was being resumed, the previous attempt's totals are kept. A finished run is left
-    unchanged. Raises LasgdError.
-    """
-    if is_finished(out):
-        return
-    fields = {
-        "status": status,
-        "algorithm": settings["algorithm"],
-        "condition": settings["condition"],
-        "settings": settings,
-        "environment": environment(),
-        "world_size": world_size,
-        "link_emulation": link_emulation,
-        "error": error,
-    }
-    previous: dict[str, Any] = {}
-    with contextlib.suppress(ConfigurationError):  # run.json is missing or unreadable
-        previous = read_run(out).model_dump()
-    write_run(out, RunRecord.model_validate(previous | fields))
+def update_run(out: Path, **fields: Any) -> None:
+    """Replaces some fields in the run.json of the folder `out`. Raises LasgdError."""
+    write_run(out, read_run(out).model_copy(update=fields))
 
 
 def is_finished(out: Path) -> bool:
@@ -261,23 +208,13 @@ def read_record(path: Path, schema: type[RecordT]) -> RecordT:
 
 
 def read_json(path: Path) -> Any:
-    """Reads a JSON file. Raises a ConfigurationError that names the file and the line."""
+    """Reads a JSON file. Raises a ConfigurationError that names it."""
     try:
         return json.loads(path.read_text(encoding="utf-8"))
-    except FileNotFoundError as error:
-        raise ConfigurationError(
-            f"{path} does not exist: {path.parent} is not a run folder."
-        ) from error
     except OSError as error:
         raise ConfigurationError(f"{path} cannot be read: {error.strerror or error}.") from error
-    except json.JSONDecodeError as error:
-        raise ConfigurationError(f"{path}, line {error.lineno}: not JSON: {error.msg}.") from error
-    except UnicodeDecodeError as error:
-        raise ConfigurationError(f"{path} is not a text file.") from error
     except (RecursionError, ValueError) as error:
-        raise ConfigurationError(
-            f"{path} has JSON that is nested too deeply, or a number that is too long."
-        ) from error
+        raise ConfigurationError(f"{path} is not valid JSON: {error}.") from error
 
 
 def append_metrics(
@@ -287,75 +224,43 @@ def append_metrics(
     samples: int,
     top1: float | None,
     loss: float | None,
-    virtual_s: float | None = None,
-    consensus: float | None = None,
+    **more: float,
 ) -> None:
-    """Appends the line of one evaluation to metrics.jsonl.
+    """Appends the line of one evaluation to metrics.jsonl. Raises LasgdError.
 
-    Only simulated runs have `virtual_s`. `consensus` is the distance between the replicas, if it
-    was measured. Raises LasgdError if the write fails, and leaves the file as it was.
+    A simulated run has `more` fields, such as `virtual_s`.
     """
-    line = {"wall_s": wall_s, "samples": samples, "top1": top1, "loss": loss}
-    if virtual_s is not None:
-        line["virtual_s"] = virtual_s
-    if consensus is not None:
-        line["consensus"] = consensus
-    data = (json.dumps(as_json(line), allow_nan=False) + "\n").encode()
+    append_line(path, {"wall_s": wall_s, "samples": samples, "top1": top1, "loss": loss, **more})
+
+
+def append_line(path: Path, line: Mapping[str, Any]) -> None:
+    """Appends an object to a JSON Lines file. Raises LasgdError."""
     try:
-        _append_all_or_nothing(path, data)
+        with open(path, "a", encoding="ascii") as file:
+            file.write(json.dumps(as_json(line)) + "\n")
     except OSError as error:
-        raise LasgdError(
-            f"{path} could not be appended to: {error.strerror or error}; the lines in it are kept."
-        ) from error
+        raise LasgdError(f"{path} could not be written: {error.strerror or error}") from error
 
 
-def _append_all_or_nothing(path: Path, data: bytes) -> None:
-    with open(path, "ab", buffering=0) as file:
-        size = file.tell()
-        try:
-            while data:  # an unbuffered write may take only a part
-                written_bytes = file.write(data)
-                data = data[written_bytes:]
-            os.fsync(file.fileno())
-        except OSError:
-            # An incomplete line would make `read_metrics` reject the whole file.
-            with contextlib.suppress(OSError):
-                file.truncate(size)
-            raise
-
-
-def read_metrics(path: Path) -> list[dict[str, Any]]:
-    """Returns the lines of metrics.jsonl, or an empty list without the file.
-
-    Raises ConfigurationError if malformed.
-    """
-    if not path.exists():
-        return []
+def read_lines(path: Path) -> list[dict[str, Any]]:
+    """Returns the objects in a JSON Lines file, or none without the file."""
     lines = []
-    for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), start=1):
-        try:
-            lines.append(json.loads(line))
-        except json.JSONDecodeError as error:
-            raise ConfigurationError(f"{path}, line {number}: not JSON: {error.msg}.") from error
+    if path.exists():
+        for text in path.read_bytes().splitlines():
+            with contextlib.suppress(
+                ValueError
+            ):  # a line that is incomplete, or still being written
+                lines.append(json.loads(text))
     return lines
 
 
-def truncate_metrics(path: Path, samples: int) -> None:
-    """Removes the evaluations after `samples` from metrics.jsonl, or the file if that is 0."""
-    lines = []
-    if samples:
-        lines = [line for line in read_metrics(path) if line["samples"] <= samples]
-    path.unlink(missing_ok=True)
-    for line in lines:
-        append_metrics(path, **line)
-
-
-def file_version(path: Path) -> tuple[int, int] | None:
-    """Returns a value that changes whenever the file is replaced, or None if it is missing."""
-    with contextlib.suppress(OSError):
-        stat = path.stat()
-        return stat.st_ino, stat.st_mtime_ns
-    return None
+def truncate_lines(path: Path, samples: int) -> None:
+    """Removes the lines after `samples` from a JSON Lines file, and all lines if that is 0."""
+    if not path.exists():
+        return
+    lines = [line for line in read_lines(path) if samples and line["samples"] <= samples]
+    with atomic_write(path) as temporary:
+        temporary.write_text("".join(json.dumps(line) + "\n" for line in lines), encoding="ascii")
 
 
 def environment() -> dict[str, Any]:

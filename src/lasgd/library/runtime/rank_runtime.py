@@ -16,7 +16,6 @@ import torch
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.mean_collector import MeanSnapshot
 from lasgd.library.core.rank_counters import IntervalCallback, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.timeouts import NoProgressTimeout
@@ -94,9 +93,6 @@ class RankRuntime:
         self._state = AveragingStateSaver(context, self.loop, workers.averager)
         self._checks = UsageChecks(plan, context, self.ensure_started)
 
-        self._recovery_callbacks: list[Callable[[], None]] = []
-        self._replica_callback: Callable[[MeanSnapshot], None] | None = None
-        self._replicas_delivered = 0
         self._min_progress = 0.0
         self._error_at_start: BaseException | None = None
         self._register_with_process()
@@ -179,18 +175,6 @@ class RankRuntime:
         """Registers a callback that any thread calls for each timed step, wait or round."""
         self.context.interval_callbacks.append(callback)
 
-    def on_replica(self, callback: Callable[[MeanSnapshot], None]) -> None:
-        """Registers a callback that gets a copy of the local model when an evaluation is due."""
-        self._replica_callback = callback
-
-    def on_evaluation(self, callback: Callable[[MeanSnapshot], None]) -> None:
-        """Registers a callback that gets the mean on the communicator thread at each evaluation."""
-        self.context.means.deliver_evaluations(callback)
-
-    def on_recovery(self, callback: Callable[[], None]) -> None:
-        """Registers a callback that runs after this rank was reset to the mean of the others."""
-        self._recovery_callbacks.append(callback)
-
     # Starting
 
     def start(self) -> None:
@@ -234,7 +218,6 @@ class RankRuntime:
         self._wait_healthy(timeout_s)
         self.workers.write_monitor.continue_run()
         self.has_joined = True
-        self._skip_evaluations()
         self.counters.start_clock(time.perf_counter())
 
     def _wait_healthy(self, timeout_s: float) -> None:
@@ -325,22 +308,7 @@ class RankRuntime:
         self.mean.restore_final_average()
 
         self._checks.step_done()
-        self._deliver_replica()
         self.loop.step_done()
-
-    def _deliver_replica(self) -> None:
-        evaluation = self.run_state.evaluation
-        if self._replica_callback is None or evaluation <= self._replicas_delivered:
-            return
-        self._replicas_delivered = evaluation
-        weights = self.replica.parameters()
-        snapshot = MeanSnapshot(weights, self.run_state.samples, time.perf_counter(), evaluation)
-        self._replica_callback(snapshot)
-
-    def _skip_evaluations(self) -> None:
-        """Skips the evaluations that were due before this rank joined or resumed."""
-        self._replicas_delivered = self.run_state.evaluation
-        self.context.means.resume_from(self.run_state.evaluation)
 
     @torch.no_grad()
     def _reset_optimizers(self) -> None:
@@ -355,8 +323,6 @@ class RankRuntime:
             )
         for optimizer in self.workers.optimizers:
             clear_state(optimizer)
-        for callback in self._recovery_callbacks:
-            callback()
 
     # Checkpoints
 
@@ -388,7 +354,6 @@ class RankRuntime:
         self.replica.renew_copies()
         self.workers.sync.wait_synchronized()
         reseed_after_resume(self.run_state.samples, self._seeded_state)
-        self._skip_evaluations()
 
     def _check_may_load(self) -> None:
         if self.has_joined:

@@ -270,14 +270,8 @@ class RankWorkers:
         """Returns the current statistics of the run and of all ranks. Thread-safe."""
         context = self.context
         group = context.group
-        per_node = not self._plan.role.is_alone
         return stats(
-            group.rank,
-            context.replica,
-            context.run_state,
-            context.peer_stats,
-            group.links(),
-            per_node,
+            group.rank, context.replica, context.run_state, context.peer_stats, group.links()
         )
 
     # Called by the workers
@@ -321,7 +315,6 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         seconds=plan.seconds,
         wire=config.wire,
         steps_per_round=config.steps_per_round,
-        evaluations=config.evaluations,
         checkpoints=config.checkpoints,
         checkpoint_every_s=config.checkpoint_every_s,
         fragments=plan.algorithm.fragments(config.fragments),

@@ -6,7 +6,6 @@ import contextlib
 import errno
 import hashlib
 import os
-import shutil
 import sys
 import tempfile
 import time
@@ -103,13 +102,6 @@ def is_executable(path: str) -> bool:
     if host.IS_WINDOWS:
         return path.lower().endswith((".exe", ".com", ".bat", ".cmd"))
     return os.access(path, os.X_OK)
-
-
-def fits_shared_memory(num_bytes: int) -> bool:
-    """Returns whether there is room in shared memory, of which containers have little."""
-    if not host.IS_LINUX:
-        return True
-    return shutil.disk_usage("/dev/shm").free > num_bytes
 
 
 def shared_folders() -> list[str]:

@@ -2,51 +2,47 @@
 
 from __future__ import annotations
 
-import difflib
 import functools
+import hashlib
 import importlib.util
 import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
 
-from lasgd.library.common.errors import DataError, format_count, unknown_name_error
-from lasgd.library.system.private_files import cache_folder
-from lasgd.recipe.data import archive
+from lasgd import DataError
+from lasgd.library.common.errors import format_count
+from lasgd.recipe.data import archive, seeds
 from lasgd.recipe.data.augment import Augmentation
 from lasgd.recipe.data.images import (
-    FolderImageFiles,
-    ImageDecoder,
+    ImageArrays,
     ImageFileDataset,
     ImageFiles,
     Images,
-    InMemoryImageDataset,
     format_names,
-    list_classes,
+    has_images,
+    list_folders,
     open_image,
 )
-from lasgd.recipe.data.layout import (
-    VALIDATION_NAMES,
-    find_splits,
-    find_subfolder,
-    hold_out,
-    is_empty,
-    list_splits,
-)
-from lasgd.recipe.data.preprocessing import MAX_PIXELS, Preprocessing, used_bit_depth
-from lasgd.recipe.data.webdataset import find_shards
+from lasgd.recipe.data.preprocessing import Preprocessing, used_bit_depth
 
-BUILT_IN_DATASETS = ("digits",)
 MAX_NATIVE_SIZE = 96  # equally sized square images up to this side length are not resized
 DEFAULT_IMAGE_SIZE = 224
 SHORT_RUN_EPOCHS = 30  # shorter runs use larger random crops
 NUM_PROBED_FILES = 64  # files that are read to decide size, channels and bit depth
-MAX_SUGGESTION_CANDIDATES = 1000  # names that are compared with that of a missing dataset
 GRAY_MODES = {"1", "L", "LA", "I", "I;16", "I;16B"}  # Pillow's names
+
+VALIDATION_NAMES = ("val", "valid", "validation")
+SPLIT_NAMES = {"train", "training", "test", "testing", *VALIDATION_NAMES}
+
+HELD_OUT_SHARE = 0.2
+MAX_HELD_OUT = 10_000
+"""The share of each class that is held out for validation. It is smaller if that would be more
+images in total."""
 
 # The standard ImageNet statistics. Gray is the average over the channels.
 RGB: dict[str, Any] = {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
@@ -61,7 +57,6 @@ DIGIT_ARRAYS = Preprocessing(size=8, resize=8, mean=(4.884 / 255,), std=(6.017 /
 class ImageSplits:
     """The training and validation splits of an image dataset, and their preprocessing."""
 
-    name: str
     classes: tuple[str, ...]
     """The class names; a label is an index into them."""
     train: Images
@@ -81,6 +76,27 @@ class ImageSplits:
         """The side length of the model's input images, in pixels."""
         return self.preprocessing.size
 
+    @property
+    def normalization(self) -> Preprocessing:
+        """The preprocessing whose `normalize` suits the pixels of `train` and `val`."""
+        return DIGIT_ARRAYS if isinstance(self.val, ImageArrays) else self.preprocessing
+
+    def fingerprint(self) -> dict[str, str]:
+        """Returns values that differ if two hosts do not have the same images.
+
+        They cover the names of all files and the contents of some.
+        """
+        values = {}
+        for name, images in (("training", self.train), ("validation", self.val)):
+            digest = hashlib.blake2b(ascii(self.classes).encode(), digest_size=8)
+            if isinstance(images, ImageFileDataset):
+                digest.update(images.files.names.tobytes())
+                for path in images.files.evenly_spaced(NUM_PROBED_FILES):
+                    with suppress(OSError):
+                        digest.update(path.read_bytes())
+            values[f"the {name} images"] = f"{len(images):,} with the digest {digest.hexdigest()}"
+        return values
+
     def for_run(self, epochs: float) -> ImageSplits:
         """Returns the dataset with the augmentation that suits a run of `epochs`.
 
@@ -93,11 +109,10 @@ class ImageSplits:
 
     def describe(self) -> str:
         """Returns the lines that tell the user what was decided about the images."""
-        classes = f"{len(self.classes):,} classes" if len(self.classes) > 1 else "1 class"
         validation = "held out for validation" if self.is_val_held_out else "for validation"
         lines = [
-            f"data: {classes}, {format_count(len(self.train), 'image')} for training and "
-            f"{len(self.val):,} {validation}"
+            f"data: {len(self.classes):,} classes, {format_count(len(self.train), 'image')} for "
+            f"training and {len(self.val):,} {validation}"
         ]
         if isinstance(self.train, ImageFileDataset) and isinstance(self.val, ImageFileDataset):
             absent = np.setdiff1d(self.train.files.labels, self.val.files.labels)
@@ -120,37 +135,44 @@ def open_data(
     name_or_path: str,
     image_size: int | None = None,
     augmentation: Literal["auto", "shift", "crop", "none"] = "auto",
-    cache: Path | None = None,
     *,
     mirror: bool = True,
     needs_rgb: bool = False,
     rounds_crop_down: bool = False,
     pretrained: Preprocessing | None = None,
 ) -> ImageSplits:
-    """Opens `digits`, a folder or tar archive with class folders, or WebDataset shards.
-
-    `find_splits` describes the layouts of class folders.
+    """Opens `digits`, or a folder or tar archive with a layout that `find_splits` accepts.
 
     By default, square images of one size up to 96 pixels keep their size and are augmented with
     random shifts. Other images get random crops resized to 224 pixels. A `pretrained` model gets
-    random crops and its own preprocessing. With `mirror`, both include horizontal flips. Unpacked
-    archives and shard indexes are stored in `cache`, which defaults to ~/.cache/lasgd. Raises
+    random crops and its own preprocessing. With `mirror`, both include horizontal flips. Raises
     DataError if the dataset is missing or has another layout.
     """
     if name_or_path == "digits":
-        if needs_rgb:
+        if needs_rgb or augmentation == "crop" or image_size not in (None, DIGITS.size):
             raise DataError(
-                "the digits have 8x8 gray pixels, and this model needs pictures. Give them with "
-                "--data DIR."
+                "the digits have 8x8 gray pixels. A model of a library, --image-size and "
+                "--augmentation crop need pictures; give them with --data DIR."
             )
-        return _open_digits(image_size, augmentation)
-    with _dataset_folder(name_or_path, cache, find_splits) as (folder, name):
-        files = list_splits(folder, cache or cache_folder())
-    native_size, is_gray, bit_depth = _probe(files.train)
-    _probe(files.val)  # fails before training if no validation image can be read
+        return _open_digits(is_shifted=augmentation != "none")
+
+    train_folder, val_folder = find_splits(_dataset_folder(name_or_path))
+    classes = tuple(list_folders(train_folder))
+    train = ImageFiles.find(train_folder, classes)
+    empty = [classes[label] for label in np.setdiff1d(range(len(classes)), train.labels)]
+    if empty:
+        raise DataError(f"{train_folder}: the classes {format_names(empty)} have no images.")
+    if len(classes) < 2:
+        raise DataError(f"{train_folder}: expected two or more classes, found {classes[0]!r}.")
+    if val_folder is None:
+        train, val = _split_files(train)
+    else:
+        val = ImageFiles.find(val_folder, classes)
+
+    native_size, is_gray, bit_depth = _probe(train)
+    _probe(val)  # fails before training if no validation image can be read
     if native_size is not None and native_size > MAX_NATIVE_SIZE and native_size != image_size:
         native_size = None  # these images are resized, like those of different sizes
-
     if augmentation == "auto":
         keeps_size = native_size is not None and pretrained is None
         augmentation = "shift" if keeps_size else "crop"
@@ -167,14 +189,14 @@ def open_data(
             size=size, resize=resize, rounds_crop_down=rounds_crop_down, **statistics
         )
     preprocessing = preprocessing.model_copy(update={"bit_depth": bit_depth})
+
     return ImageSplits(
-        name=name,
-        classes=_printable(files.classes),
-        train=ImageFileDataset(files.train, ImageDecoder(preprocessing, keeps_whole=crops)),
-        val=ImageFileDataset(files.val, ImageDecoder(preprocessing)),
+        classes,
+        train=ImageFileDataset(train, preprocessing, keeps_whole=crops),
+        val=ImageFileDataset(val, preprocessing),
         augmentation=Augmentation(augmentation, mirrors=mirror and augmentation != "none"),
         preprocessing=preprocessing,
-        is_val_held_out=files.is_val_held_out,
+        is_val_held_out=val_folder is None,
     )
 
 
@@ -185,148 +207,97 @@ def open_validation(
     *,
     was_trained_on: bool = False,
 ) -> ImageSplits:
-    """Opens a validation split, or a folder of class folders, for a model that knows `classes`.
+    """Opens the validation images of a dataset, for a model that knows `classes`.
 
-    If the model `was_trained_on` such a folder, only the images that were held out are used.
-    Classes are matched by name, and some may be absent. Raises DataError for one that the model
-    does not know.
+    Of a dataset without them, all images are used, or those that were held out if the model
+    `was_trained_on` it. Classes are matched by name, and some may be absent. Raises DataError.
     """
     if name_or_path == "digits":
         if preprocessing != DIGITS:
             raise DataError(
                 "the model was not trained on the digits. Give a folder of images with --data."
             )
-        return _open_digits(None, "auto")
-    find_split = functools.partial(_find_validation, classes=classes)
-    with _dataset_folder(name_or_path, None, find_split) as (folder, name):
-        split = None
-        if not was_trained_on and not find_shards(folder):
-            split = find_split(folder)
-        if split is None:
-            splits = list_splits(folder, cache_folder())
-            files = splits.val
-            all_names = _printable(splits.classes)
-            is_held_out = splits.is_val_held_out
-        else:
-            present = list_classes(split)
-            files = FolderImageFiles(split, present, needs_all_classes=False)
-            all_names = _printable(present)
-            is_held_out = False
-    names = {label: all_names[label] for label in np.unique(files.labels).tolist()}
-    unknown = sorted(set(names.values()) - set(classes))
-    if unknown:
+        return _open_digits(is_shifted=False)
+
+    train_folder, val_folder = find_splits(_dataset_folder(name_or_path), classes)
+    files = ImageFiles.find(val_folder or train_folder, classes)
+    is_held_out = was_trained_on and val_folder is None
+    if is_held_out:
+        _, files = _split_files(files)
+    images = ImageFileDataset(files, preprocessing)
+    return ImageSplits(classes, images, images, Augmentation("none"), preprocessing, is_held_out)
+
+
+def find_splits(folder: Path, classes: Sequence[str] = ()) -> tuple[Path, Path | None]:
+    """Returns the folder of the training classes, and that of the validation classes or None.
+
+    They are train/ and val/. Otherwise `folder` holds the class folders itself. A single subfolder
+    that is not one of the known `classes` is entered. Raises DataError for other named splits.
+    """
+    names = list_folders(folder)
+    by_name = {name.lower(): folder / name for name in names}
+    # A folder train/ with images of its own is a class: the pictures of trains.
+    if "train" in by_name and not has_images(by_name["train"]):
+        val_folders = [by_name[name] for name in VALIDATION_NAMES if name in by_name]
+        return by_name["train"], next(iter(val_folders), None)
+    if len(names) == 1 and names[0] not in classes and not has_images(folder / names[0]):
+        return find_splits(folder / names[0], classes)
+    # Splits, or several datasets, must not be mistaken for classes.
+    has_datasets = any((folder / name / "train").is_dir() for name in names)
+    if has_datasets or len(by_name.keys() & SPLIT_NAMES) > 1:
         raise DataError(
-            f"{name_or_path}: the model was not trained on the classes {format_names(unknown)}. "
-            f"Expected some or all of {format_names(classes)}."
+            f"{folder}: expected train/<class>/<images> and optionally val/<class>/<images>, or "
+            f"<class>/<images>. Found {format_names(names)}."
         )
-    model_labels = {label: classes.index(name) for label, name in names.items()}
-    images = ImageFileDataset(files, ImageDecoder(preprocessing), model_labels)
-    return ImageSplits(
-        name, classes, images, images, Augmentation("none"), preprocessing, is_held_out
-    )
+    return folder, None
 
 
-def _find_validation(folder: Path, classes: tuple[str, ...]) -> Path | None:
-    """Returns the folder that holds the class folders of the validation images.
+def hold_out(labels: np.ndarray) -> np.ndarray:
+    """Returns a mask of the images to use for validation, with the same share of each class.
 
-    That is `folder` or its only subfolder, or the val/ in one of these. Returns None for a dataset
-    that has only train/, from which the validation images are held out.
+    The mask is the same on every machine and for every seed. A class with a single image keeps it
+    for training. Every other class has images in both splits.
     """
-    children = list_classes(folder)
-    if len(children) == 1 and children[0] not in classes and any(folder.glob("*/*/")):
-        folder /= children[0]
-        if folder.name.lower() == "train":
-            return None
-    elif any(_find_train(folder / child) for child in children):
-        folder = find_splits(folder)[0].parent
-
-    for name in VALIDATION_NAMES:
-        val = find_subfolder(folder, name)
-        if val and not is_empty(val) and _is_split(val, classes):
-            return val
-    train = _find_train(folder)
-    if train and _is_split(train, classes):
-        return None
-    return folder
+    share = min(HELD_OUT_SHARE, MAX_HELD_OUT / len(labels))
+    is_held_out = np.zeros(len(labels), bool)
+    for label in np.unique(labels).tolist():
+        members = np.flatnonzero(labels == label)
+        if len(members) > 1:
+            order = seeds.permutation(len(members), seeds.SPLIT, label)
+            count = max(1, round(share * len(members)))
+            is_held_out[members[order[:count]]] = True
+    return is_held_out
 
 
-def _find_train(folder: Path) -> Path | None:
-    """Returns train/ in `folder`, if it has subfolders."""
-    train = find_subfolder(folder, "train")
-    if train and any(train.glob("*/")):
-        return train
-    return None
+def _split_files(files: ImageFiles) -> tuple[ImageFiles, ImageFiles]:
+    """Returns the files for training, and those that are held out for validation."""
+    is_held_out = hold_out(files.labels)
+    if not is_held_out.any():
+        raise DataError(f"{files.root}: no class has two images, so none is left for validation.")
+    return files.subset(~is_held_out), files.subset(is_held_out)
 
 
-def _is_split(folder: Path, classes: tuple[str, ...]) -> bool:
-    """Returns whether `folder` is a split, and not a class with a name such as `train`."""
-    if folder.name not in classes:
-        return True
-    return any((folder / class_name).is_dir() for class_name in classes)
-
-
-@contextmanager
-def _dataset_folder(
-    name: str, cache: Path | None, check: Callable[[Path], object]
-) -> Iterator[tuple[Path, str]]:
-    """Yields the folder and the name of a dataset.
-
-    An archive is unpacked, and cached if `check` accepts its contents. An OSError in the block
-    becomes a DataError.
-    """
+def _dataset_folder(name: str) -> Path:
     path = Path(os.path.expanduser(name))
-    try:
-        if path.is_dir():
-            yield path, path.resolve().name
-        elif path.is_file():
-            yield archive.unpack_cached(path, cache, check), archive.archive_stem(path)
-        else:
-            raise _not_found_error(name, path)
-    except OSError as error:
-        raise DataError(f"{name}: cannot be read: {error}") from error
-
-
-def _printable(names: Sequence[str]) -> tuple[str, ...]:
-    """Returns the folder names with escapes for the bytes that are not valid UTF-8."""
-    return tuple(os.fsencode(name).decode(errors="backslashreplace") for name in names)
-
-
-def _not_found_error(name: str, path: Path) -> DataError:
-    parent = path.parent.resolve()
-    missing = f"no folder {str(parent)!r}"
-    hint = ""
-    if path.parent.is_dir():
-        missing = f"no file or folder {path.name!r} in {parent}"
-        siblings = os.listdir(path.parent)[:MAX_SUGGESTION_CANDIDATES]
-        visible = [sibling for sibling in siblings if not sibling.startswith(".")]
-        candidates = sorted(str(path.parent / sibling) for sibling in visible)
-        nearest = difflib.get_close_matches(str(path), candidates, n=1, cutoff=0.5)
-        if nearest:
-            hint = f" The nearest name there is {nearest[0]!r}."
-    return DataError(
-        f"{unknown_name_error('dataset', name, BUILT_IN_DATASETS)} There is {missing} either.{hint}"
-    )
-
-
-def _open_digits(image_size: int | None, augmentation: str) -> ImageSplits:
-    if augmentation == "crop":
+    if path.is_file():
+        return archive.unpack_cached(path)
+    if not path.is_dir():
         raise DataError(
-            "--augmentation crop: the digits have 8x8 pixels and are too small to crop."
+            f"the dataset {name!r} does not exist. Expected digits, a folder or a tar archive."
         )
-    if image_size not in (None, 8):
-        raise DataError(
-            f"the digits always have 8x8 pixels, got image size {image_size}. Omit --image-size."
-        )
+    return path
+
+
+def _open_digits(is_shifted: bool) -> ImageSplits:
     flat, labels = _load_digits()  # (1797, 64) floats 0 to 16, (1797,)
     pixels = flat.astype(np.uint8).reshape(-1, 8, 8, 1)
     held_out = hold_out(labels)
-    kind = "none" if augmentation == "none" else "shift"
     return ImageSplits(
-        name="digits",
         classes=tuple(str(label) for label in range(10)),
-        train=InMemoryImageDataset(pixels[~held_out], labels[~held_out]),
-        val=InMemoryImageDataset(pixels[held_out], labels[held_out]),
-        augmentation=Augmentation(kind),  # never mirrored, because digits are not symmetric
+        train=ImageArrays(pixels[~held_out], labels[~held_out]),
+        val=ImageArrays(pixels[held_out], labels[held_out]),
+        # They are never mirrored, because digits are not symmetric.
+        augmentation=Augmentation("shift" if is_shifted else "none"),
         preprocessing=DIGITS,
     )
 
@@ -360,20 +331,18 @@ def _probe(files: ImageFiles) -> tuple[int | None, bool, int]:
     modes = set()
     depths = set()
     failures = []
-    for index in files.evenly_spaced(NUM_PROBED_FILES):
+    for path in files.evenly_spaced(NUM_PROBED_FILES):
         try:
-            with files.open_file(index) as file, open_image(file) as image:
+            with open_image(path) as image:
                 sizes.add(image.size)
                 modes.add(image.mode)
-                if image.mode.startswith("I") and image.width * image.height <= MAX_PIXELS:
+                if image.mode.startswith("I"):
                     depths.add(used_bit_depth(np.asarray(image)))
         except DataError as error:
             failures.append(str(error))
     if not sizes:
-        raise DataError(
-            f"{files.split}: none of the {len(failures)} images tried can be read: "
-            f"{format_names(failures, 3)}."
-        )
+        raise DataError(f"none of the images tried can be read: {format_names(failures, 3)}.")
+
     width, height = min(sizes)
     side = width if len(sizes) == 1 and width == height else None
     return side, modes <= GRAY_MODES, max(depths, default=16)

@@ -13,11 +13,7 @@ from PIL import ExifTags, Image, ImageOps
 from pydantic import BaseModel, Field, model_validator
 from torch import Tensor
 
-from lasgd.library.common.errors import DataError
-
-MAX_PIXELS = 90 * 10**6
-"""Limit on decoded pixels per image, at up to 12 bytes each. Larger JPEG files are downscaled while
-decoding."""
+from lasgd import DataError
 
 BIT_DEPTHS = (8, 10, 12, 14, 16)
 """The common bit depths of camera sensors whose values are stored in 16-bit files."""
@@ -83,22 +79,13 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
 
         Raises DataError.
         """
-        if image.width * image.height > MAX_PIXELS:
-            image.draft(self.mode, (self.resize, self.resize))
-        if image.width * image.height > MAX_PIXELS:
-            raise DataError(
-                f"has {image.width:,} x {image.height:,} pixels. Scale it down: at most "
-                f"{MAX_PIXELS / 1e6:g} million are decoded"
-            )
         if image.mode == "F" or (image.mode, image.format) == ("I", "TIFF"):
             raise DataError(
                 "has signed or 32-bit pixels, whose range is unknown. Convert it to 8 or 16 "
                 "unsigned bits"
             )
-        color_key = _decoded_color_key(image)
         image.load()
-        if color_key is not None:
-            image.info["transparency"] = color_key
+
         # Damaged metadata is ignored, because the pixels are usable without it.
         with suppress(Exception), warnings.catch_warnings(action="ignore"):
             if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:
@@ -146,35 +133,13 @@ def used_bit_depth(values: np.ndarray) -> int:
     return BIT_DEPTHS[-1]
 
 
-def _decoded_color_key(image: Image.Image) -> int | tuple[int, ...] | None:
-    """Returns the transparent color of a PNG file on the scale of its decoded pixels.
-
-    Pillow scales the pixels of some bit depths to 8 bits, but not this color. The result is None if
-    it needs no scaling. Call it before `load`, after which the bit depth is unknown.
-    """
-    key = image.info.get("transparency")
-    tiles = getattr(image, "tile", None)
-    if key is None or image.format != "PNG" or not tiles:
-        return None
-    *_, raw_mode = tiles[0]
-    if raw_mode == "RGB;16B":
-        return tuple(value >> 8 for value in key)
-    white = {"L;2": 3, "L;4": 15}.get(raw_mode)
-    if white is not None and key <= white:
-        return key * 255 // white
-    return None
-
-
 def _to_8_bits(image: Image.Image, bit_depth: int) -> Image.Image:
-    """Scales a 16-bit grayscale image to mode L, or to LA if one value stands for transparency."""
+    """Scales a 16-bit grayscale image to mode L."""
     values = np.asarray(image)
     if values.max() >= 2**bit_depth:  # clipping would turn an image of a greater depth white
         bit_depth = max(bit_depth, used_bit_depth(values))
     gray = (values >> (bit_depth - 8)).clip(0, 255).astype(np.uint8)
-    if "transparency" not in image.info:
-        return Image.fromarray(gray)
-    alpha = np.where(values == image.info["transparency"], 0, 255).astype(np.uint8)
-    return Image.fromarray(np.dstack([gray, alpha]))
+    return Image.fromarray(gray)
 
 
 def _composite(image: Image.Image) -> Image.Image:

@@ -1,5 +1,1 @@
-"""The terminal display of a training run.
-
-live.py shows the progress, which progress_view.py renders, and prints the final summary.
-lr_headroom.py decides whether that summary warns about the learning rate.
-"""
+"""The terminal output about a run: live.py shows its progress, and summary.py its results."""

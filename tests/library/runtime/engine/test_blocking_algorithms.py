@@ -209,24 +209,3 @@ def test_one_rank_that_holds_nan_takes_the_others_average_in_local_sgd():
     assert [
         incident.rank for incident in ended[0][1].runtime.run_state.membership.health_incidents
     ] == [1]
-
-
-@also_on_devices()
-@pytest.mark.parametrize("algorithm", WAITING)
-def test_evaluations_see_the_replicas_mean(algorithm):
-    seen = []
-
-    def loop(r, model, averaging, optimizer):
-        if r == 0:
-            averaging.runtime.on_evaluation(
-                lambda kept: seen.append((kept.samples, kept.vector.clone()))
-            )
-        while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
-            if r == 0 and seen and len(seen[-1]) == 2:
-                seen[-1] = (*seen[-1], values(model).clone())
-
-    raise_any(run_attached(2, algorithm, loop, steps_per_round=2, samples=40, evaluations=4))
-    assert len(seen) == 3
-    for _, vector, model_values in seen:
-        assert torch.equal(vector, model_values)

@@ -104,7 +104,7 @@ def test_ranks_see_the_same_progress_in_each_step_as_with_the_text_alone():
                 )
 
     for ddp in (True, False):
-        raise_any(run_ranks(loop, ddp=ddp, checkpoints=4, evaluations=3))
+        raise_any(run_ranks(loop, ddp=ddp, checkpoints=4))
     assert seen[True] == seen[False]
 
 

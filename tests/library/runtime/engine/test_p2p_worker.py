@@ -31,7 +31,6 @@ from lasgd.library.runtime.engine.p2p_worker import P2PWorker
 from lasgd.library.runtime.engine.rank_context import RankContext
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices
-from training_runs import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -161,35 +160,6 @@ def test_waiting_for_a_message_is_counted(algorithm):
         assert quick.runtime.counters.waited_s > 0
         # a neighbour is one step ahead at most, and the end is seen a step sooner or later
         assert abs(quick.runtime.counters.local_steps - slow.runtime.counters.local_steps) <= 2
-
-
-def test_every_rank_hands_its_own_replica_over_after_each_part_of_the_budget():
-    seen = {0: [], 1: []}
-    steps = [0, 0]
-
-    def wait_round_and_peer(rank, averaging):
-        """Keeps the rank from skipping a part, because only the latest one is handed over."""
-        state = averaging.runtime.run_state
-        previous = state.round
-
-        def may_continue():
-            return averaging.finished or (state.round > previous and steps[rank] == min(steps))
-
-        wait_until(may_continue, "a round and the other rank")
-
-    def loop(r, model, averaging, optimizer):
-        averaging.runtime.on_replica(
-            lambda own: seen[r].append((own.evaluation, own.vector, values(model).clone()))
-        )
-        while not averaging.finished:
-            train_step(model, optimizer, seed=100 * r + averaging.runtime.counters.local_steps)
-            steps[r] += 1
-            wait_round_and_peer(r, averaging)
-
-    raise_any(run_attached(2, "ad_psgd", loop, samples=100, evaluations=4))
-    for r in (0, 1):
-        assert [number for number, _, _ in seen[r]] == [1, 2, 3]
-        assert all(torch.equal(vector, model_values) for _, vector, model_values in seen[r])
 
 
 def test_gossip_has_no_mean_before_the_end_and_says_so():

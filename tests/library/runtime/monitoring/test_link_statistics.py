@@ -49,12 +49,7 @@ def test_stats_show_links_and_a_lost_rank_stays_visible(route, monkeypatch):
             assert stats.lost == [] and runs[0].runtime.run_state.membership.changes == []
             has_failed.set()
             wait_until(lambda: runs[0].stats().lost, "the loss of rank 1")
-            [lost] = runs[0].stats().lost
-            assert (
-                lost.rank == 1
-                and lost.round >= stats.rounds
-                and lost.samples >= stats.ranks[1].samples
-            )
+            assert runs[0].stats().lost == [1]
         finally:
             runs[0].stop()
 

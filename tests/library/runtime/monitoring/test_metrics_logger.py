@@ -71,14 +71,14 @@ def test_each_evaluation_counts_by_itself_and_one_after_the_end_is_written_at_on
     averaging.close()
     averaging.log(top1=0.75)
     evaluations = [each for entry in sink.entries for each in entry.evaluations]
-    assert [(each.top1, each.val_loss) for each in evaluations] == [
+    assert [(each["top1"], each["loss"]) for each in evaluations] == [
         (0.25, None),
         (0.5, 1.5),
         (0.75, None),
     ]
     assert (
-        evaluations[0].samples == 0
-        and evaluations[-1].samples == averaging.runtime.run_state.samples
+        evaluations[0]["samples"] == 0
+        and evaluations[-1]["samples"] == averaging.runtime.run_state.samples
     )
 
 

@@ -16,7 +16,6 @@ from lasgd.library.core.status_header import (
     STATISTIC_COLUMNS,
     RankStatusField,
 )
-from lasgd.library.run_folder.progress import progress_line
 from lasgd.library.runtime.monitoring import stats as module
 from lasgd.library.runtime.monitoring.stats import RankStatusHistory, TrainingStats
 
@@ -85,7 +84,7 @@ def test_flat_stats_are_numbers_that_any_logger_takes():
     json.dumps(flat, allow_nan=False)
 
 
-def test_a_new_field_reaches_the_progress_file_and_if_it_is_a_number_the_trackers():
+def test_a_new_field_reaches_the_trackers_if_it_is_a_number():
     @dataclasses.dataclass(frozen=True)
     class ExtendedStats(TrainingStats):
         merges: int = 7
@@ -95,10 +94,8 @@ def test_a_new_field_reaches_the_progress_file_and_if_it_is_a_number_the_tracker
     averaging = alone(model, torch.optim.SGD(model.parameters(), lr=0.1))
     stats = ExtendedStats(**vars(averaging.stats()))
     averaging.close()
-    line = progress_line(dataclasses.asdict(stats))
-    assert (line["merges"], line["topology"]) == (7, "ring")
     assert stats.flat()["run/merges"] == 7
-    assert not {"run/topology", "run/rank", "run/per_node", "rank 0/rank"} & stats.flat().keys()
+    assert not {"run/topology", "run/rank", "rank 0/rank"} & stats.flat().keys()
 
 
 def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
@@ -161,8 +158,8 @@ def test_a_rank_that_stalls_has_speed_zero_and_one_that_has_not_begun_has_none()
 def test_the_state_of_a_rank_has_a_name(said, state):
     row = header(said)[0].tolist()
     row[STATISTIC_COLUMNS["loss"]] = math.nan
-    assert module._rank_stats(0, row, row).state == state
-    assert module._rank_stats(0, row, row).loss is None
+    assert module._rank_stats(0, row, row, False).state == state
+    assert module._rank_stats(0, row, row, False).loss is None
 
 
 def test_a_logged_loss_reaches_the_other_ranks():

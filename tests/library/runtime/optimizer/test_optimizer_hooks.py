@@ -13,7 +13,16 @@ from torch import nn
 
 import lasgd
 from attach_options import attach_arguments
-from helpers import alone, batch, raise_any, run_attached, small_model, train_step, wait_all
+from helpers import (
+    alone,
+    batch,
+    raise_any,
+    record_resets,
+    run_attached,
+    small_model,
+    train_step,
+    wait_all,
+)
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.run_state import EndReason
@@ -475,10 +484,7 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_cont
             timeout_s=10,
             config=lasgd.AveragingConfig(fragments=1),
         ) as averaging:
-            step, recoveries = 0, []
-            # as of a moving average: needs autograd off
-            averaging.runtime.on_recovery(nn.Parameter(torch.ones(1)).zero_)
-            averaging.runtime.on_recovery(lambda: recoveries.append(True))
+            step, recoveries = 0, record_resets(averaging)
             # rank 0 continues until rank 1 stops the run
             while not (recoveries or averaging.finished):
                 train_step(model, optimizer, 100 * r + step)

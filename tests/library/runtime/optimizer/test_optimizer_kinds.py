@@ -15,7 +15,7 @@ from torch import nn
 
 import lasgd
 import optimizer_tasks as tasks
-from helpers import raise_any, small_model, train_step, values, wait_all
+from helpers import raise_any, record_resets, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.algorithm_requests import AllReduceResult
 from scripted_network import ScriptedNetwork
@@ -75,7 +75,7 @@ def error_with_lasgd(pair, before_step=lambda step: None) -> tuple[float, int]:
     sources, resets = generators(), []
     with attached([(task.model, task.optimizers) for task in pair]) as averagings:
         for averaging in averagings:
-            averaging.runtime.on_recovery(lambda: resets.append(True))
+            record_resets(averaging, resets)
         for step in range(pair[0].steps):
             before_step(step)
             for task, source in zip(pair, sources, strict=True):

@@ -32,21 +32,9 @@ dropped."""
 CLOSE_TIMEOUT_S = 30.0
 """The timeout for writing the last log entry and closing the sinks at the end of a run."""
 
-EVALUATION_METRICS = ("top1", "val_loss")
-"""The names of validation metrics. Each logged value is recorded individually instead of only being
-averaged."""
-
-
-@dataclass(frozen=True)
-class LoggedEvaluation:
-    """Validation metrics that the training loop has logged, and when it did so."""
-
-    samples: int
-    """Samples that all ranks together had processed."""
-    elapsed_s: float
-    """Seconds since the start of the run."""
-    top1: float | None = None
-    val_loss: float | None = None
+EVALUATION_METRICS = {"top1": "top1", "val_loss": "loss"}
+"""The validation metrics, with their names in metrics.jsonl. Each logged value is recorded
+individually instead of only being averaged."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +44,8 @@ class LogEntry:
     stats: TrainingStats
     logged: Mapping[str, float]
     """The mean of each metric that was logged since the previous entry."""
-    evaluations: Sequence[LoggedEvaluation] = ()
+    evaluations: Sequence[Mapping[str, Any]] = ()
+    """The lines for metrics.jsonl: one for each call of `log` with a validation metric."""
 
 
 class MetricsSink(Protocol):
@@ -100,11 +89,8 @@ class MetricsLogger(RuntimeComponent):
         self._failed: set[int] = set()  # the ids of the objects whose failure has been reported
 
         # The training thread appends and the logging thread pops, which needs no lock on a deque.
-        # The metrics of each call of `log`, as floats or as copies from a GPU.
-        self._logged: deque[dict[str, Any]] = deque(maxlen=MAX_QUEUED)
-        # Each evaluation: the run's samples and seconds, and its metrics.
-        self._evaluations: deque[tuple[int, float, Mapping[str, Any]]] = deque(maxlen=MAX_QUEUED)
-
+        # Each entry has the run's samples and seconds, and metrics as floats or copies from a GPU.
+        self._logged: deque[tuple[int, float, dict[str, Any]]] = deque(maxlen=MAX_QUEUED)
         self._thread: threading.Thread | None = None
         self._closing = threading.Event()
         self._has_ended = False
@@ -119,23 +105,12 @@ class MetricsLogger(RuntimeComponent):
     # Training thread
 
     def log(self, metrics: dict[str, Any]) -> None:
-        """Queues scalar `metrics` without a GPU sync, and takes ownership of the dict.
+        """Queues scalar `metrics` without a GPU sync.
 
         Blocks only after `close`.
         """
-        for name, value in metrics.items():
-            if type(value) is float:
-                continue
-            if not isinstance(value, Tensor):
-                metrics[name] = to_float(name, value)
-                continue
-            check_scalar("log", name, value)
-            # On a GPU, `item` would synchronize.
-            metrics[name] = value.item() if value.is_cpu else HostCopy(value)
-
-        if not metrics.keys().isdisjoint(EVALUATION_METRICS):
-            self._evaluations.append((self._samples(), self._counters.elapsed_s, metrics))
-        self._logged.append(metrics)
+        values = {name: _start_reading(name, value) for name, value in metrics.items()}
+        self._logged.append((self._samples(), self._counters.elapsed_s, values))
         self._start_thread()
         if self._closing.is_set():
             # Scripts log their final evaluation after the run. This thread writes it, once the
@@ -181,30 +156,25 @@ class MetricsLogger(RuntimeComponent):
             self._call_guarded(sink, sink.close)
 
     def _write(self) -> None:
-        logged = self._read_logged()
+        series: dict[str, list[float]] = {}
+        evaluations = []
+        # Entries that arrive meanwhile are left for the next interval, so the loop always ends.
+        for _ in range(len(self._logged)):
+            samples, elapsed_s, metrics = self._logged.popleft()
+            for name, value in metrics.items():
+                metrics[name] = float(value.wait()) if isinstance(value, HostCopy) else value
+                series.setdefault(name, []).append(metrics[name])
+            if metrics.keys() & EVALUATION_METRICS:
+                scores = {key: metrics.get(name) for name, key in EVALUATION_METRICS.items()}
+                evaluations.append({"wall_s": elapsed_s, "samples": samples, **scores})
+        logged = {name: sum(values) / len(values) for name, values in series.items()}
+
         # The next status header carries the loss to the other ranks, even if there is no sink.
         self._counters.record_loss(logged.get("loss", self._counters.loss))
         if self._sinks:
-            entry = LogEntry(self._stats(), logged, self._read_evaluations())
+            entry = LogEntry(self._stats(), logged, evaluations)
             for sink in self._sinks:
                 self._call_guarded(sink, functools.partial(sink.add, entry))
-
-    def _read_logged(self) -> dict[str, float]:
-        series: dict[str, list[float]] = {}
-        # Entries that arrive meanwhile are left for the next interval, so the loop always ends.
-        for _ in range(len(self._logged)):
-            for name, value in self._logged.popleft().items():
-                series.setdefault(name, []).append(_wait_float(value))
-        return {name: sum(values) / len(values) for name, values in series.items()}
-
-    def _read_evaluations(self) -> list[LoggedEvaluation]:
-        evaluations = []
-        for _ in range(len(self._evaluations)):
-            samples, elapsed_s, metrics = self._evaluations.popleft()
-            names = [name for name in EVALUATION_METRICS if name in metrics]
-            values = {name: _wait_float(metrics[name]) for name in names}
-            evaluations.append(LoggedEvaluation(samples, elapsed_s, **values))
-        return evaluations
 
     def _call_guarded(self, source: object, action: Callable[[], None]) -> None:
         """Calls `action`, and turns the first error of each `source` into a warning."""
@@ -215,6 +185,14 @@ class MetricsLogger(RuntimeComponent):
                 self._failed.add(id(source))
                 description = str(error) or type(error).__name__
                 self.warn(f"{description}; training continues")
+
+
+def _start_reading(name: str, value: Any) -> float | HostCopy:
+    """Returns a metric as a float, or as a copy from a GPU, where `float` would synchronize."""
+    if not isinstance(value, Tensor):
+        return to_float(name, value)
+    check_scalar("log", name, value)
+    return value.item() if value.is_cpu else HostCopy(value)
 
 
 def check_scalar(method: str, name: str, value: Tensor) -> None:
@@ -233,9 +211,3 @@ def to_float(name: str, value: Any) -> float:
     raise ConfigurationError(
         f"metrics are numbers or tensors that hold one, and {name} is {value!r}"
     )
-
-
-def _wait_float(value: float | HostCopy) -> float:
-    if isinstance(value, HostCopy):
-        return float(value.wait())
-    return float(value)

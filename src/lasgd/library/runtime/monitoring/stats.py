@@ -65,27 +65,17 @@ class RankStats:
     """Seconds for which this rank's training was blocked by the network, a lock or another rank."""
     loss: float | None
     """The mean of the `loss` values that this rank recently passed to `averaging.log`."""
-    stalled_s: float = 0.0
-    """Seconds since this rank's last local step if it is stalled, and 0 otherwise."""
+
     route: str | None = None
     """How the calling rank reaches this one: "direct", "relay" or "none". It is None for itself,
     and with Gloo."""
+
     bytes_per_s: float | None = None
     """The recent rate from the calling rank to this one while there was data to send. Peers share
     one uplink."""
+
     round_trip_s: float | None = None
     """The recent round-trip time between the calling rank and this one, including queueing."""
-
-
-@dataclass(frozen=True)
-class LostRank:
-    """A former member of an elastic run, which has failed, is unreachable or has left."""
-
-    rank: int
-    round: int
-    """The number of rounds that were complete when it was dropped."""
-    samples: int
-    """Samples that it had processed until then."""
 
 
 @dataclass(frozen=True)
@@ -102,10 +92,6 @@ class TrainingStats:
     """Samples per second of all ranks together, over the latest 10 to 20 seconds."""
     rounds: int
     """The number of completed averaging rounds."""
-    round_s: float | None
-    """Seconds that the latest round took."""
-    round_limit_s: float | None
-    """The current round timeout in seconds, after which an unresponsive rank is considered lost."""
     fragments: int
     """The number of fragments that the model is split into. Each round averages one."""
     wire: str
@@ -122,11 +108,8 @@ class TrainingStats:
     ranks: Sequence[RankStats]
     """The statistics of each rank, in rank order: current for this rank, as of the latest round for
     the others."""
-    per_node: bool = False
-    """True if the ranks of a node train synchronously. `ranks` then has one entry per node."""
-    lost: Sequence[LostRank] = ()
-    """The former members that have not returned, in the order in which they were lost. They are not
-    in `ranks`."""
+    lost: Sequence[int] = ()
+    """The former members of an elastic run that have failed, are unreachable or have left."""
 
     @property
     def own(self) -> RankStats:
@@ -231,7 +214,6 @@ def stats(
     run_state: SharedRunState,
     peer_stats: RankStatusHistory,
     links: Mapping[int, LinkStatus],
-    per_node: bool,
 ) -> TrainingStats:
     """Builds the statistics from the latest round and this rank's live values, on any thread."""
     headers = peer_stats.headers  # read once, because the communicator replaces it
@@ -242,8 +224,7 @@ def stats(
     ranks = []
     speeds = []
     for member, earlier, latest in zip(headers.members, earlier_rows, latest_rows, strict=True):
-        stalled_s = stalled.get(member, 0.0)
-        ranks.append(_rank_stats(member, earlier, latest, stalled_s, links.get(member)))
+        ranks.append(_rank_stats(member, earlier, latest, member in stalled, links.get(member)))
         speeds.append(_speed(earlier, latest, RankStatusField.SAMPLES))
 
     samples_per_s = _total_speed(speeds)
@@ -254,8 +235,6 @@ def stats(
         progress=run_state.progress,
         samples_per_s=samples_per_s,
         rounds=run_state.round,
-        round_s=_round_s(headers.latest),
-        round_limit_s=peer_stats.round_limit_s,
         fragments=len(replica.fragments),
         wire=run_state.wire,
         elapsed_s=elapsed_s,
@@ -263,8 +242,7 @@ def stats(
         loss=_mean_loss(ranks),
         rank=rank,
         ranks=ranks,
-        per_node=per_node,
-        lost=_lost_ranks(run_state, headers.members),
+        lost=sorted(run_state.membership.samples_by_rank.keys() - set(headers.members)),
     )
 
 
@@ -272,29 +250,24 @@ def _rank_stats(
     rank: int,
     earlier: Sequence[float],
     latest: Sequence[float],
-    stalled_s: float = 0.0,
+    is_stalled: bool,
     link: LinkStatus | None = None,
 ) -> RankStats:
     """Builds the statistics of one rank from two of its status rows."""
     shared: dict[str, Any] = {}
     for name, column in STATISTIC_COLUMNS.items():
         shared[name] = latest[column] if math.isfinite(latest[column]) else None
-    route = bytes_per_s = round_trip_s = None
     if link is not None:
-        route = link.route
+        shared["route"] = link.route
         # A link reports 0 until it has a measurement.
-        bytes_per_s = link.bytes_per_s or None
-        round_trip_s = link.round_trip_s or None
+        shared["bytes_per_s"] = link.bytes_per_s or None
+        shared["round_trip_s"] = link.round_trip_s or None
     return RankStats(
         rank=rank,
-        state=_state(latest, stalled_s),
+        state=_state(latest, is_stalled),
         local_steps=int(latest[RankStatusField.LOCAL_STEPS]),
         steps_per_s=_speed(earlier, latest, RankStatusField.LOCAL_STEPS),
         samples=int(latest[RankStatusField.SAMPLES]),
-        stalled_s=stalled_s,
-        route=route,
-        bytes_per_s=bytes_per_s,
-        round_trip_s=round_trip_s,
         **shared,
     )
 
@@ -313,12 +286,12 @@ def _current_table(
     return table
 
 
-def _state(row: Sequence[float], stalled_s: float) -> State:
+def _state(row: Sequence[float], is_stalled: bool) -> State:
     if row[RankStatusField.UNHEALTHY]:
         return "recovering"
     if row[RankStatusField.LEFT]:
         return "left"
-    if stalled_s:
+    if is_stalled:
         return "stalled"
     return "training"
 
@@ -343,12 +316,6 @@ def _total_speed(speeds: Sequence[float | None]) -> float | None:
     return len(speeds) * sum(known) / len(known)
 
 
-def _round_s(table: np.ndarray) -> float | None:
-    reported_s = table[:, RankStatusField.ROUND_S].tolist()
-    # The shortest time is that of the last rank to enter the round, which did not wait for others.
-    return min((seconds for seconds in reported_s if seconds), default=None)
-
-
 def _left_s(
     run_state: SharedRunState, elapsed_s: float, samples_per_s: float | None
 ) -> float | None:
@@ -366,13 +333,3 @@ def _mean_loss(ranks: Sequence[RankStats]) -> float | None:
     if not losses:
         return None
     return sum(losses) / len(losses)
-
-
-def _lost_ranks(run_state: SharedRunState, members: Sequence[int]) -> list[LostRank]:
-    samples_by_rank = run_state.membership.samples_by_rank
-    lost: dict[int, LostRank] = {}  # a rank that was lost several times keeps the last one
-    for change in run_state.membership.changes:
-        for rank in change.lost:
-            if rank not in members:
-                lost[rank] = LostRank(rank, change.round, samples_by_rank.get(rank, 0))
-    return sorted(lost.values(), key=lambda lost_rank: lost_rank.round)
