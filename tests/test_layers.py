@@ -160,5 +160,4 @@ def test_nothing_that_ranks_decide_reads_the_wall_clock():
         "launcher.processes.notices",
         "launcher.processes.rank_process",
         "launcher.processes.supervisor",
-        "library.runtime.monitoring.stall_detector",
     ]

@@ -68,7 +68,6 @@ def train(folder: Path, environment: dict[str, str], samples: int, fault: int | 
             for step, x in enumerate(averaging.batches([torch.randn(4, 4) + rank])):
                 model(x).square().sum().backward()
                 optimizer.step()
-                averaging.all_reduce("steps", step)
                 time.sleep(0.01)
                 if fault == f"malformed {rank}" and step >= 20:
                     averaging.runtime.counters.record_first_batch(-1)

@@ -38,7 +38,6 @@ from lasgd.library.runtime.membership.broadcast import (
     wait_resized,
 )
 from lasgd.library.runtime.membership.initial_sync import compare_details
-from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.state_dict import wait_loaded_states
 
 FREE_DISK_BYTES = 2**16
@@ -229,23 +228,17 @@ POSITION = {"size": 100, "seed": 7, "trained": [[0, 20]]}
 
 @contextlib.contextmanager
 def gathered_values() -> Process:
-    """The first message selects an exchange: a resumed state, or the final scalars."""
+    """The messages are the resumed states of the other ranks."""
 
     def process(data: bytes) -> None:
-        kind, *exchanges = messages_of(data)
-        group = group_of(sequence(*exchanges))
-        if kind == b"state":
-            wait_loaded_states(group, "", SCALARS, POSITION, 0.0)
-        else:
-            ScalarReducer(group, 0.0)._wait_exchanged()
+        wait_loaded_states(group_of(data), "", SCALARS, POSITION, 0.0)
 
     yield process
 
 
 def gathered_value_seeds() -> list[bytes]:
     return [
-        sequence(b"state", ["", SCALARS | {"rank": 1}, POSITION]),
-        sequence(b"scalars", [[12345, 1, 0.5]]),
+        sequence(["", SCALARS | {"rank": 1}, POSITION]),
     ]
 
 

@@ -39,7 +39,6 @@ from lasgd.library.core.status_header import (
 from lasgd.library.runtime.membership import mean_transfer
 from lasgd.library.runtime.membership.broadcast import Pieces
 from lasgd.library.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
-from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.monitoring.stats import _rank_stats
 
 DATASET = (100, 7)
@@ -88,7 +87,6 @@ def status_header() -> Process:
     """Each message is the other rank's row in one round, as JSON, in which numbers are easier to
     mutate.
     """
-    scalars_group = SimpleNamespace(rank=0)
 
     def process(data: bytes) -> None:
         rows = [decode(row, "rank 1", "a row", schema=list[float]) for row in messages_of(data)]
@@ -99,13 +97,12 @@ def status_header() -> Process:
             "the transport checks its size",
         )
         has_schedule = bool(rows[0][SAMPLER_COLUMN])
-        run_state, scalars = new_run_state(has_schedule), ScalarReducer(scalars_group, 0.0)
+        run_state = new_run_state(has_schedule)
         for number, row in enumerate(rows, start=1):
             table = np.array([honest_row(number, has_schedule), row], dtype=np.float64)
             check_header(table, (0, 1))
             run_round(run_state, table)
-            scalars.update((0, 1), table)
-            _rank_stats(1, rows[0], row)
+            _rank_stats(1, rows[0], row, False)
 
     with few_windows():
         yield process

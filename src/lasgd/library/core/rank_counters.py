@@ -86,6 +86,8 @@ class RankCounters:
     """Number of the newest checkpoint that this rank has on disk, free of NaN and Inf."""
     first_batch: int = 0
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
+    scheduled_lr: float = 0.0
+    """The learning rate if it changes in every step, to detect local schedules; 0 if unknown."""
 
     started_s: float | None = None
     """The time.perf_counter() at which training started, or None before that."""
@@ -151,6 +153,10 @@ class RankCounters:
     def record_first_batch(self, batch_hash: int) -> None:
         """Records the hash of the first batch."""
         self.first_batch = batch_hash
+
+    def record_lr(self, lr: float) -> None:
+        """Records the learning rate of a schedule."""
+        self.scheduled_lr = lr
 
     def record_checkpoint(self, number: int) -> None:
         """Records that this rank no longer needs any checkpoint before `number`."""

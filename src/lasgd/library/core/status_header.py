@@ -45,13 +45,12 @@ STATISTIC_COLUMNS = {
 
 
 class RankMetricField(IntEnum):
-    """The columns for checks and for `averaging.all_reduce`. They never affect training."""
+    """The columns for checks. They never affect training."""
 
     # hash of the rank's first batch; 0: unknown
     FIRST_BATCH = len(RankStatusField) + len(STATISTIC_COLUMNS)
-    CHECKSUM = auto()  # checksum of the average received in the previous round; 0: none
-    SCALAR_KEY = auto()  # hash of the name of one scalar of `averaging.all_reduce`; 0: none
-    SCALAR_VALUE = auto()  # the rank's latest value of that scalar
+    LEARNING_RATE = auto()  # if it changes in every step; 0: unknown
+    UPDATE_SIZE = auto()  # of a helper of an unchanged program, in this round; 0: unknown
 
 
 SAMPLER_COLUMN = max(RankMetricField) + 1
@@ -89,9 +88,8 @@ _RANGES = {
     "ELAPSED_S": _SECONDS,
     **{name: _Range(-each.limit, each.limit) for name, each in SHARED_STATISTICS.items()},
     "FIRST_BATCH": _COUNT,
-    "CHECKSUM": _COUNT,
-    "SCALAR_KEY": _SIGNED_COUNT,
-    "SCALAR_VALUE": _ANY,
+    "LEARNING_RATE": _ANY,
+    "UPDATE_SIZE": _ANY,
     "DATASET_SIZE": _COUNT,
     "DATASET_HASH": _COUNT,
     # The fields of SamplerReport
@@ -151,8 +149,7 @@ def header_row(
 class RoundReport(NamedTuple):
     """The values of a real rank's row that its communicator collects just before a round."""
 
-    checksum: int = 0
-    scalar: tuple[int, float] = (0, 0.0)  # the key and the value
+    update_size: float = 0.0
     sampler: tuple[float, ...] = ()  # empty without a sample schedule
 
 
@@ -174,7 +171,7 @@ def full_row(
         *header_row(counters, weight, health, round_s, num_fragments),
         *statistics,
         counters.first_batch,
-        report.checksum,
-        *report.scalar,
+        counters.scheduled_lr,
+        report.update_size,
         *sampler,
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
 from torch import Tensor, nn
 
@@ -169,21 +169,6 @@ class Averaging:
         results.
         """
         self.runtime.metrics_logger.log(numbers)
-
-    def all_reduce(
-        self, name: str, value: float | Tensor | None = None, op: Literal["mean", "sum"] = "mean"
-    ) -> float:
-        """Publishes this rank's `value`, and returns the mean or sum of all ranks' latest values.
-
-        Unlike `torch.distributed.all_reduce`, it neither blocks nor synchronizes the GPU, and ranks
-        may call it any number of times. The other ranks' values are a few rounds old, and a GPU
-        tensor counts once it has been computed. Without any value yet, the mean is NaN. The sum
-        includes the last values of ranks that have left.
-
-        Without `value`, it only reads the result, which after the end of the run is exact and equal
-        on all ranks.
-        """
-        return self.runtime.context.scalars.reduce(name, value, op)
 
     def mean_weights(self) -> dict[str, Tensor]:
         """Returns a state dict with a copy of the latest mean of all replicas.

@@ -65,7 +65,6 @@ class RunEnding:
         if self._run_state.end is not EndReason.DEPARTED:
             for component in self._workers.components:
                 component.wait_finalized()
-            self._workers.sync.wait_synchronized()  # for the final values of `all_reduce`
         self._warn_of_unused_budget()
 
     def warn_if_unfinished(self) -> None:

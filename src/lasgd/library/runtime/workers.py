@@ -204,7 +204,7 @@ class RankWorkers:
             samples=lambda: context.run_state.samples,
             warn=self._plan.warn,
         )
-        self.components += [self.metrics_logger, context.scalars]
+        self.components.append(self.metrics_logger)
 
     def _create_override(self) -> None:
         plan = self._plan
@@ -278,7 +278,6 @@ class RankWorkers:
 
     def _set_members(self, members: Sequence[int]) -> None:
         """Passes on a membership change, on the communicator thread and before the next round."""
-        self.context.scalars.set_members(members)
         self.averager.set_members(members)
         self.context.peer_stats.set_members(members)
         if self._drift_correction is not None:

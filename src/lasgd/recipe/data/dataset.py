@@ -163,7 +163,7 @@ def open_data(
     if empty:
         raise DataError(f"{train_folder}: the classes {format_names(empty)} have no images.")
     if len(classes) < 2:
-        raise DataError(f"{train_folder}: expected two or more classes, found {classes[0]!r}.")
+        raise DataError(f"{train_folder}: expected two or more classes, but found one.")
     if val_folder is None:
         train, val = _split_files(train)
     else:

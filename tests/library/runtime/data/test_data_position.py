@@ -249,7 +249,7 @@ def test_a_loop_that_would_get_no_batch_is_reported():
 @pytest.mark.parametrize("lag, warns", [(0.99, False), (0.25, True)])
 def test_a_schedule_that_runs_ahead_of_the_other_ranks_is_reported(lag, warns):
     optimizer = torch.optim.SGD(small_model().parameters(), lr=1.0)
-    check = LocalScheduleCheck(optimizer, lambda _, lr: (lr + 1 - lag * (1 - lr)) / 2)
+    check = LocalScheduleCheck(optimizer, lambda lr: (lr + 1 - lag * (1 - lr)) / 2)
     with (
         pytest.warns(UserWarning, match="runs ahead on fast ranks")
         if warns

@@ -87,7 +87,7 @@ def test_each_evaluation_counts_by_itself_and_one_after_the_end_is_written_at_on
     [
         ("0.5", "loss is '0.5'"),
         (None, "loss is None"),
-        (torch.zeros(2), r"loss has the shape \(2,\)"),
+        (torch.zeros(2), r"loss is a tensor of shape \(2,\)"),
     ],
 )
 def test_what_is_no_number_is_refused_at_once(rank, value, message):

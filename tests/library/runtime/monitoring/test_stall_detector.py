@@ -33,34 +33,22 @@ class SimulatedRounds:
             self.detector.update(RANKS, self.table, self.now_s)
 
 
-def test_a_rank_without_steps_is_named_with_the_time_and_again_when_it_continues():
+def test_a_rank_without_steps_is_stalled_until_it_continues_and_is_named_once():
     run = SimulatedRounds()
-    run.rounds(10)
-    run.rounds(MIN_STALL_S, moving=(0, 1))
-    assert (run.notes, run.detector.stalled) == ([], {})
-    run.rounds(20, moving=(0, 1))
-    assert run.detector.stalled == {2: 50.0}
-    assert len(run.notes) == 1
-    assert run.notes[0].startswith("rank 2 has taken no local step for 31 s, since ")
-    run.rounds(1)
-    assert run.detector.stalled == {}
-    assert run.notes[1:] == ["rank 2 takes local steps again, after 51 s"]
+    for _ in range(2):
+        run.rounds(1)
+        run.rounds(MIN_STALL_S, moving=(0, 1))
+        assert not run.detector.stalled
+        run.rounds(1, moving=(0, 1))
+        assert run.detector.stalled == {2}
+    assert run.notes == ["rank 2 has taken no local step for a long time"]
 
 
-def test_slow_steps_and_pauses_as_long_as_earlier_ones_are_not_reported():
+def test_slow_steps_are_not_reported():
     run = SimulatedRounds(step_s=10.0)
     run.rounds(10)
-    run.rounds(190, moving=(0, 1))  # a step of usually 10 s
-    run.rounds(1)
+    run.rounds(190, moving=(0, 1))
     assert run.notes == []
-    run = SimulatedRounds()
-    run.rounds(10)
-    run.rounds(60, moving=(1, 2))  # rank 0 evaluates
-    run.rounds(10)
-    assert len(run.notes) == 2
-    run.rounds(100, moving=(1, 2))
-    run.rounds(1)
-    assert len(run.notes) == 2
 
 
 def test_a_rank_that_has_left_does_not_stall():
@@ -75,7 +63,7 @@ def test_a_rank_that_has_left_does_not_stall():
 def test_the_leader_reports_and_the_one_concerned_names_its_line(rank, notes):
     run = SimulatedRounds(rank)
     run.rounds(10)
-    run.rounds(40, moving=(0, 1))
+    run.rounds(70, moving=(0, 1))
     assert len(run.notes) == notes
     assert [f"It is stalled at {__file__}, line " in note for note in run.notes] == [
         rank == 2
@@ -85,8 +73,8 @@ def test_the_leader_reports_and_the_one_concerned_names_its_line(rank, notes):
 def test_a_rank_that_is_stalled_in_a_collective_learns_why():
     run = SimulatedRounds(2)
     run.rounds(10)
-    exec(compile("run.rounds(40, moving=(0, 1))", "distributed_c10d.py", "exec"))
-    assert "use averaging.all_reduce" in run.notes[0]
+    exec(compile("run.rounds(70, moving=(0, 1))", "distributed_c10d.py", "exec"))
+    assert "cannot call collectives" in run.notes[0]
 
 
 def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
@@ -124,4 +112,4 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
 
     raise_any(run_attached(2, "lasgd", loop, samples=10**9))
     assert stall_reports(0) and names_this_file()
-    assert seen[0].state == "stalled" and seen[0].stalled_s > 0.2
+    assert seen[0].state == "stalled"

@@ -34,7 +34,6 @@ from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField, check_header
 from lasgd.library.core.stream_fences import StagingBuffer
 from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
-from lasgd.library.runtime.monitoring.checksum import checksum_if_cheap
 
 T = TypeVar("T")
 
@@ -62,8 +61,6 @@ class Averager:
         self._buffer = StagingBuffer(replica.fences.host_buffer)
         self.mean_transfer: MeanTransfer | None = None
         """Sends the latest mean to joining ranks. Only compressed rounds need that."""
-        self.checksum = 0
-        """The checksum of the latest average that this rank received, or 0 if there is none."""
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -93,7 +90,6 @@ class Averager:
             vector.mul_(sent.weight)
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         self._check(header)
-        self.checksum = checksum_if_cheap([vector], header)
         return vector, math.fsum(_weights(header)), arrived_s
 
     def _check(self, header: Tensor) -> None:
@@ -109,8 +105,7 @@ class Averager:
         """Continues with the replica's latest mean, which has a new layout."""
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Discards the checksum and the communication buffers after a membership change."""
-        self.checksum = 0  # some members may have missed the latest round
+        """Discards the communication buffers after a membership change."""
         self._buffer.release()  # Gloo may still write into the buffer of a failed round
 
 
@@ -271,7 +266,6 @@ class CompressingAverager(Averager):
             segments.append(Segment(outgoing, incoming, reduce_segment, gathered, is_batched))
         arrived_s = self._group.wait_scatter_gather(header, segments, timeout_s)
 
-        self.checksum = checksum_if_cheap([encoded.gathered.view(-1)], header)
         self._abort_on_error(encoded.check_gathered)
         return arrived_s
 

@@ -17,6 +17,7 @@ from lasgd.library.core.algorithm_requests import (
     FailedResponse,
     RoundPurpose,
 )
+from lasgd.library.core.status_header import RankMetricField
 from lasgd.library.core.update_limits import PeakLimit, SustainedLimit
 from lasgd.library.core.write_detector import sampling_stride
 from lasgd.library.runtime.engine.averager import Averager
@@ -26,8 +27,6 @@ from lasgd.library.runtime.membership.manager import MembershipManager
 
 SAMPLED_ELEMENTS = 2**14
 """The sustained size of a fragment's updates is estimated from this many of its parameters."""
-
-_UPDATE = "the size of the update"
 
 
 class BadUpdateError(PeerError):
@@ -62,7 +61,7 @@ class GuardedRounds(RoundExecutor):
             buffers = replica.latest_mean.of(fragment)[views.parameter_end :].clone()
             previous = replica.latest_mean.previous(views), buffers
             own = list(map(_distance, sent.values.split(sizes), previous))
-            context.scalars.publish_internal(_UPDATE, sum(own))
+            self._update_size = sum(own)
             own_sample = _sample_update(sent.values, previous[0])
 
             outcome = super().wait_mean(request, collects_mean)
@@ -89,8 +88,9 @@ class GuardedRounds(RoundExecutor):
         if math.isfinite(ratio):
             size = f"{ratio:.3g} times as large as the main program's"
         error = BadUpdateError(f"it has made the update of the weights {size}, which was discarded")
-        reported = self._context.scalars.values(_UPDATE)
-        largest = max(reported, key=reported.__getitem__)
+        members, _, table = self._context.peer_stats.headers
+        sizes = table[:, RankMetricField.UPDATE_SIZE]
+        largest = members[int(sizes.argmax())]  # NaN counts as the largest
         if largest:  # otherwise no helper admits to it
             error.culprits = (largest,)
         return error

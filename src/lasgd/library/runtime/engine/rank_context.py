@@ -14,7 +14,6 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
-from lasgd.library.runtime.monitoring.scalar_reducer import ScalarReducer
 from lasgd.library.runtime.monitoring.stats import RankStatusHistory
 
 
@@ -45,7 +44,6 @@ class RankContext:
         self.step_timer = StepTimer(self.replica.counters, self.record_interval)
         self.means = MeanCollector(layout.size, layout.dtype, self.replica.latest_mean)
         self.peer_stats = RankStatusHistory(self.run_state.members, self.group.rank, self.warn)
-        self.scalars = ScalarReducer(self.group, self.timeout_s)
         self.interval_callbacks: list[IntervalCallback] = []
 
     def record_interval(self, kind: str, begin_s: float, end_s: float) -> None:

@@ -40,6 +40,7 @@ class RoundExecutor:
         # The next header reports these two about the previous round, to let the ranks measure the
         # link. A fragment count of 0 means that the duration does not describe it.
         self._round_s = 0.0
+        self._update_size = 0.0  # which only `GuardedRounds` measures
         self._round_fragments = 0
         self._warnings = RoundWarnings(context.group.rank, context.run_state)
 
@@ -83,14 +84,12 @@ class RoundExecutor:
         if self.arrived_s is None:
             # The first round also waits for the slowest rank to begin training.
             timeout_s = context.config.start_timeout_s
-        context.peer_stats.begin_round(timeout_s)
         # This sums the header in place, which fills in the rows of the other ranks.
         mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
 
         check_header(header.numpy(), context.run_state.members)
         self._warnings.check(header.numpy())
         context.peer_stats.update(header)
-        context.scalars.update(context.run_state.members, context.peer_stats.latest)
         if sent.values.numel():  # otherwise only the header was sent
             context.record_interval("round", begin_s, arrived_s)
             if collects_mean:
@@ -111,11 +110,7 @@ class RoundExecutor:
         sampler_report = ()
         if context.shared_data is not None:
             sampler_report = context.shared_data.report(time.perf_counter())
-        report = RoundReport(
-            checksum=self._averager.checksum,
-            scalar=context.scalars.next_entry(),
-            sampler=sampler_report,
-        )
+        report = RoundReport(self._update_size, sampler_report)
         return context.run_state.header(
             context.group.rank,
             counters,

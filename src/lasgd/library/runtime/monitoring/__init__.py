@@ -4,12 +4,10 @@ What ranks report to each other travels in the status header of each round (core
 
     stats.py            `Averaging.stats`, and how to add a field to it
     metrics_logger.py   `Averaging.log`, and the thread that feeds the run folder and the trackers
-    scalar_reducer.py   `Averaging.all_reduce`
 
 The checks are independent of each other:
 
     stall_detector.py    a rank takes no local steps
-    checksum.py          ranks have received different averages
     usage_checks.py      a local learning rate schedule, identical batches, or unequal shards
     round_warnings.py    the link is too slow, or only some ranks write to their weights
     parent_watchdog.py   torchrun was killed

@@ -189,25 +189,10 @@ class MetricsLogger(RuntimeComponent):
 
 def _start_reading(name: str, value: Any) -> float | HostCopy:
     """Returns a metric as a float, or as a copy from a GPU, where `float` would synchronize."""
-    if not isinstance(value, Tensor):
-        return to_float(name, value)
-    check_scalar("log", name, value)
-    return value.item() if value.is_cpu else HostCopy(value)
-
-
-def check_scalar(method: str, name: str, value: Tensor) -> None:
-    """Raises ConfigurationError unless a tensor that was passed to `method` has one element."""
-    if value.numel() != 1:
-        raise ConfigurationError(
-            f"{method} takes single numbers, and {name} has the shape {tuple(value.shape)}"
-        )
-
-
-def to_float(name: str, value: Any) -> float:
-    """Returns the metric `value` as a float. Raises ConfigurationError if it is not a number."""
+    if isinstance(value, Tensor) and value.numel() == 1:
+        return value.item() if value.is_cpu else HostCopy(value)
     with contextlib.suppress(TypeError, ValueError):
-        if not isinstance(value, str):
+        if not isinstance(value, str | Tensor):
             return float(value)
-    raise ConfigurationError(
-        f"metrics are numbers or tensors that hold one, and {name} is {value!r}"
-    )
+    shown = f"a tensor of shape {tuple(value.shape)}" if isinstance(value, Tensor) else repr(value)
+    raise ConfigurationError(f"metrics are numbers or tensors that hold one, and {name} is {shown}")

@@ -32,7 +32,6 @@ from lasgd.library.core.status_header import (
     RankStatusField,
     full_row,
 )
-from lasgd.library.runtime.monitoring.checksum import ChecksumVerifier
 from lasgd.library.runtime.monitoring.stall_detector import StallDetector
 
 WINDOW_S = 10.0
@@ -156,10 +155,7 @@ class RankStatusHistory:
     """
 
     def __init__(self, members: Sequence[int], rank: int, warn: Callable[[str], None]) -> None:
-        self.round_limit_s: float | None = None
-        """The timeout of the latest round in seconds."""
         self.stall_detector = StallDetector(rank, warn)
-        self.checksum_verifier = ChecksumVerifier(rank, warn)
         empty = np.zeros((0, HEADER_COLUMNS))
         self.headers = StatusHeaders((), empty, empty)
         # The last row of every rank that has been a member, in case it returns.
@@ -167,10 +163,6 @@ class RankStatusHistory:
         # The time and the table at the start of the previous window and of the current one.
         self._window_starts: deque[tuple[float, np.ndarray]] = deque(maxlen=2)
         self.set_members(members)
-
-    def begin_round(self, timeout_s: float) -> None:
-        """Records the timeout of the round that begins."""
-        self.round_limit_s = timeout_s
 
     def set_members(self, members: Sequence[int]) -> None:
         """Sets the ranks that participate from the next round on.
@@ -195,7 +187,7 @@ class RankStatusHistory:
         return self.headers.latest
 
     def update(self, header: Tensor) -> None:
-        """Stores a copy of a round's status table, and checks it for stalls and corruption."""
+        """Stores a copy of a round's status table, and checks it for stalls."""
         members = self.headers.members
         latest = header.numpy().copy()
         now_s = time.perf_counter()
@@ -205,7 +197,6 @@ class RankStatusHistory:
         _, earlier = self._window_starts[0]
         self.headers = StatusHeaders(members, earlier, latest)
         self.stall_detector.update(members, latest, now_s)
-        self.checksum_verifier.update(members, latest)
 
 
 def stats(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -39,8 +38,7 @@ class UsageChecks:
         self._context = context
         self._counters = context.replica.counters
         self._duplicates = DuplicateBatchDetector(plan.role.module, self._counters, begin)
-        mean_of_ranks = functools.partial(context.scalars.reduce, op="mean")
-        self._schedule = LocalScheduleCheck(plan.optimizers[0], mean_of_ranks)
+        self._schedule = LocalScheduleCheck(plan.optimizers[0], self._mean_lr)
         self._checks_speeds = plan.weighting is None and not plan.algorithm.is_synchronous
 
     def observe(self, batch: Any) -> None:
@@ -58,6 +56,15 @@ class UsageChecks:
     def close(self) -> None:
         """Removes the forward hook. Idempotent."""
         self._duplicates.close()
+
+    def _mean_lr(self, lr: float) -> float:
+        """Reports this rank's learning rate, and returns the mean with the others' latest ones."""
+        self._counters.record_lr(lr)
+        members, _, table = self._context.peer_stats.headers
+        rates = dict(zip(members, table[:, RankMetricField.LEARNING_RATE].tolist(), strict=True))
+        rates.pop(self._context.group.rank, None)
+        known = [lr, *filter(None, rates.values())]
+        return sum(known) / len(known)
 
     def _check_speeds(self, table: np.ndarray) -> None:
         """Warns once if the ranks have their own data, and that of some counts much more."""
@@ -80,7 +87,7 @@ class UsageChecks:
 class LocalScheduleCheck:
     """Warns once if the learning rate changes in every step, and differs between the ranks."""
 
-    def __init__(self, optimizer: Optimizer, mean_of_ranks: Callable[[str, float], float]):
+    def __init__(self, optimizer: Optimizer, mean_of_ranks: Callable[[float], float]):
         self._optimizer = optimizer
         self._mean_of_ranks = mean_of_ranks
         self._is_publishing = False
@@ -108,7 +115,7 @@ class LocalScheduleCheck:
         self._is_publishing |= follows_schedule
         if not self._is_publishing:
             return
-        mean = self._mean_of_ranks("lasgd/lr", lr)
+        mean = self._mean_of_ranks(lr)
         if follows_schedule and abs(lr - mean) > MAX_LR_DIFFERENCE * self._max_lr:
             self._consecutive_differences += 1
         else:

@@ -184,7 +184,6 @@ class NodeSync(LoopSync):
             "steps": math.ceil(SYNC_PERIOD_S / step_s),
             "run": run_state.state_dict(),
             "scaling": list(run_state.local_scaling(counters)),
-            "scalars": self._context.scalars.state(),
             "applied": list(self._applied),
             "has_recovered": self._has_recovered,
         }
@@ -256,7 +255,6 @@ class FollowerSync(NodeSync):
         return {}
 
     def _wait_followed(self, news: dict[str, Any]) -> None:
-        self._context.scalars.load_state(news["scalars"])
         super()._wait_followed(news)
         group = self._context.group
         group.rendezvous.mirror_leader(self.loop_state.members, group.is_joining)
