@@ -71,14 +71,18 @@ class UsageChecks:
         if self._context.run_state.sample_schedule is not None:
             self._checks_speeds = False
             return
-        is_measured = table[:, RankStatusField.LOCAL_STEPS] >= OBSERVED_STEPS
-        step_s = table[is_measured, RankStatusField.STEP_S].tolist()
-        if not step_s or not 0 < MAX_SPEED_RATIO * min(step_s) < max(step_s):
+        measured = table[table[:, RankStatusField.LOCAL_STEPS] >= OBSERVED_STEPS]
+        columns = measured[:, [RankStatusField.LOCAL_STEPS, RankStatusField.STEP_S]]
+        if not columns.size or not columns.all():
+            return
+        # Step times alone fluctuate on a busy machine, and step counts differ after a rank joins.
+        speed_ratio = min(columns.max(axis=0) / columns.min(axis=0))
+        if speed_ratio <= MAX_SPEED_RATIO:
             return
         self._checks_speeds = False
         self._context.warn(
             f"the ranks do not share a lasgd.ElasticSampler, and one is "
-            f"{max(step_s) / min(step_s):.1f} times as fast as another, so its data counts more. "
+            f"{speed_ratio:.1f} times as fast as another, so its data counts more. "
             'If they have different kinds of data, pass weighting="shard" to attach. Otherwise, '
             'weighting="samples" turns this warning off'
         )
