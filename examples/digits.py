@@ -1,7 +1,7 @@
-"""Trains a digit classifier, with evaluation and a checkpoint after every epoch.
+"""Trains a digit classifier, with evaluation after every epoch.
 
-torchrun --nproc-per-node 2 digits.py                  takes a few seconds
-torchrun --nproc-per-node 2 digits.py --resume 10      resumes after the tenth epoch
+torchrun --nproc-per-node 2 digits.py                      takes a few seconds
+torchrun --nproc-per-node 2 digits.py --run runs/digits    saves checkpoints; repeat it to resume
 """
 
 import argparse
@@ -15,9 +15,7 @@ import lasgd
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=20)
-parser.add_argument(
-    "--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch"
-)
+parser.add_argument("--run", metavar="FOLDER", help="where to save and resume checkpoints")
 args = parser.parse_args()
 
 digits = load_digits()
@@ -40,9 +38,10 @@ model = nn.Sequential(
 )
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)
-averaging = lasgd.attach(model, optimizer, samples=args.epochs * len(train_data), batch_size=32)
-checkpoint = f"digits-{averaging.rank}"
-saved = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "averaging": averaging}
+averaging = lasgd.attach(
+    model, optimizer, samples=args.epochs * len(train_data), batch_size=32, run=args.run
+)
+averaging.register_state(scheduler=scheduler)
 
 
 @torch.no_grad()
@@ -51,10 +50,6 @@ def accuracy(model):
     correct = sum((model(x).argmax(1) == y).sum().item() for x, y in test_loader)
     return correct / len(test_data)
 
-
-if args.resume:
-    for name, state in torch.load(f"{checkpoint}-{args.resume}.pt").items():
-        saved[name].load_state_dict(state)
 
 for epoch in averaging.epochs(args.epochs):
     model.train()
@@ -65,6 +60,3 @@ for epoch in averaging.epochs(args.epochs):
         optimizer.step()
     scheduler.step()
     print(f"epoch {epoch + 1}: {accuracy(averaging.mean_model()):.1%} test accuracy")
-    torch.save(
-        {name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt"
-    )

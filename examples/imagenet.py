@@ -2,8 +2,8 @@
 
 torchrun --nproc-per-node 2 imagenet.py FOLDER
     with random crops, label smoothing, warmup, cosine decay
-torchrun --nproc-per-node 2 imagenet.py FOLDER --resume 10
-    resumes after the tenth epoch
+torchrun --nproc-per-node 2 imagenet.py FOLDER --run runs/imagenet
+    saves checkpoints; repeat it to resume
 """
 
 import argparse
@@ -99,9 +99,7 @@ def main():
     parser.add_argument("--size", type=int, default=224, help="image size in pixels")
     parser.add_argument("--width", type=int, default=64, help="channels of the first layer")
     parser.add_argument("--workers", type=int, default=os.cpu_count())
-    parser.add_argument(
-        "--resume", type=int, default=0, metavar="EPOCH", help="resume after this epoch"
-    )
+    parser.add_argument("--run", metavar="FOLDER", help="where to save and resume checkpoints")
     args = parser.parse_args()
 
     size = (args.size, args.size)
@@ -133,15 +131,13 @@ def main():
         ),
     )
     averaging = lasgd.attach(
-        model, optimizer, samples=args.epochs * len(train_data), batch_size=args.batch_size
+        model,
+        optimizer,
+        samples=args.epochs * len(train_data),
+        batch_size=args.batch_size,
+        run=args.run,
     )
-    checkpoint = f"imagenet-{averaging.rank}"
-    saved = {"model": model, "optimizer": optimizer, "scheduler": scheduler, "averaging": averaging}
-    if args.resume:
-        for name, state in torch.load(
-            f"{checkpoint}-{args.resume}.pt", map_location=device
-        ).items():
-            saved[name].load_state_dict(state)
+    averaging.register_state(scheduler=scheduler)
 
     for epoch in averaging.epochs(args.epochs):
         model.train()
@@ -153,9 +149,6 @@ def main():
         scheduler.step()
         top1 = accuracy(averaging.mean_model(), val_loader, device)
         print(f"epoch {epoch + 1}: {top1:.1%} validation accuracy")
-        torch.save(
-            {name: obj.state_dict() for name, obj in saved.items()}, f"{checkpoint}-{epoch + 1}.pt"
-        )
 
 
 if __name__ == "__main__":

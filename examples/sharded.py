@@ -4,20 +4,17 @@ torchrun --nnodes 2 --nproc-per-node 8 ... sharded.py
     two nodes; set LASGD_SECRET on both
 torchrun --nproc-per-node 4 sharded.py --per-node 2
     emulates two nodes on one machine
-torchrun --nproc-per-node 4 sharded.py --per-node 2 --epochs 4 --resume
-    resumes after the last saved epoch
+torchrun --nproc-per-node 4 sharded.py --per-node 2 --run runs/sharded
+    saves checkpoints; repeat it to resume, or with more --epochs to train longer
 """
 
 import argparse
 import os
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as checkpoint
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.distributed.checkpoint import state_dict as states
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, TensorDataset, random_split
@@ -32,7 +29,7 @@ parser.add_argument(
     default=int(os.environ["LOCAL_WORLD_SIZE"]),
     help="number of ranks per node",
 )
-parser.add_argument("--resume", action="store_true")
+parser.add_argument("--run", metavar="FOLDER", help="where to save and resume checkpoints")
 args = parser.parse_args()
 
 device_type = "cuda" if torch.cuda.is_available() else "cpu"
@@ -43,7 +40,7 @@ device = (
 )
 nodes = int(os.environ["WORLD_SIZE"]) // args.per_node
 mesh = init_device_mesh(device_type, (nodes, args.per_node), mesh_dim_names=("node", "rank"))
-node, node_mesh = mesh["node"].get_local_rank(), mesh["rank"]
+node_mesh = mesh["rank"]
 
 digits = load_digits()
 data = TensorDataset(
@@ -63,22 +60,8 @@ for layer in model:
 fully_shard(model, mesh=node_mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
-folder = Path("checkpoints")
-node_checkpoint = {"checkpoint_id": folder / f"node-{node}", "process_group": node_mesh.get_group()}
-averaging_path = folder / f"averaging-{dist.get_rank()}.pt"
-saved = {}
-# load the optimizer before `attach`, and the model after it, because `attach` overwrites the model
-if args.resume:
-    saved = {
-        "model": states.get_model_state_dict(model),
-        "optimizer": states.get_optimizer_state_dict(model, optimizer),
-    }
-    checkpoint.load(saved, **node_checkpoint)
-    states.set_optimizer_state_dict(model, optimizer, saved["optimizer"])
-averaging = lasgd.attach(model, optimizer, samples=args.epochs * len(train_data), batch_size=16)
-if args.resume:
-    states.set_model_state_dict(model, saved["model"])
-    averaging.load_state_dict(torch.load(averaging_path))
+samples = args.epochs * len(train_data)
+averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=16, run=args.run)
 
 for epoch in averaging.epochs(args.epochs):
     for x, y in averaging.batches(loader):
@@ -86,14 +69,8 @@ for epoch in averaging.epochs(args.epochs):
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-    saved = {
-        "model": states.get_model_state_dict(model),
-        "optimizer": states.get_optimizer_state_dict(model, optimizer),
-    }
-    checkpoint.save(saved, **node_checkpoint)
-    torch.save(averaging.state_dict(), averaging_path)
     if averaging.is_leader:
-        print(f"epoch {epoch + 1} is saved")
+        print(f"epoch {epoch + 1} is done")
 
 x, y = test_data[:]
 with torch.no_grad():

@@ -23,7 +23,7 @@ SOURCES = Path(lasgd.__file__).parent
 PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text(encoding="utf-8"))[
     "project"
 ]
-CORE = {"torch", "filelock", "msgspec", "numpy", "platformdirs", "psutil", "zmq"}
+CORE = {"torch", "filelock", "msgspec", "numpy", "platformdirs", "psutil", "safetensors", "zmq"}
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
 ALONE = f"""

@@ -33,7 +33,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 import lasgd
 import simulated_device
-from lasgd.library.checkpoint.stateful import dense_tensors
+from lasgd.library.checkpoint.saving import CheckpointSaver
+from lasgd.library.checkpoint.storage import read_newest
 from lasgd.library.core import communication_controller
 from mirror_transport import MirrorTransport
 from rank_processes import fork_server, launch
@@ -150,6 +151,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         wire=scenario.wire,
         fragments=scenario.fragments,
         steps_per_round=1e-6,
+        checkpoint_every_s=0.0,
         algorithm_settings={"outer_momentum": 0.8, "boost": scenario.boost},
         transport="zeromq",
         start_timeout_s=TIMEOUT_S,
@@ -162,6 +164,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         batch_size=1,
         adapt_steps=False,
         timeout_s=TIMEOUT_S,
+        run=folder / "run" if scenario.saves else None,
         config=config,
         group=group,
     )
@@ -173,7 +176,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         lock_step.wait_round()
         optimizer.step()
         if index == rounds and rank == DEVICE_RANK and scenario.saves:
-            figures["checkpoint"] = measure_checkpoint(averaging, model, optimizer, folder)
+            figures["checkpoint"] = measure_checkpoint(averaging, folder)
         lock_step.continue_rounds(is_last=index == rounds)
     is_offloaded = averaging.runtime.replica.fences.is_offloaded
     averaging.stop(final_average=scenario.is_short)  # which must need no more memory either
@@ -189,19 +192,17 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         (folder / "figures.json").write_text(json.dumps(figures), encoding="utf-8")
 
 
-def measure_checkpoint(
-    averaging: lasgd.Averaging, model: nn.Module, optimizer: torch.optim.Optimizer, folder: Path
-) -> dict[str, Any]:
+def measure_checkpoint(averaging: lasgd.Averaging, folder: Path) -> dict[str, Any]:
     """Saves a checkpoint, and returns its costs and the bytes of the tensors in its file."""
-    objects = {"model": model, "optimizer": optimizer}
-    checkpointer = lasgd.Checkpointer(folder / "checkpoints", averaging, objects)
+    components = averaging.runtime.workers.components
+    [saver] = [each for each in components if isinstance(each, CheckpointSaver)]
     before = library_costs()
-    checkpointer._saver._save(1, is_final=False)
+    saver._start_writing()
     costs = summarize(library_costs() - before)
-    checkpointer.close()
-    [path] = folder.glob("checkpoints/*/*.pt")
-    saved = dense_tensors(torch.load(path, mmap=True))
-    return costs | {"saved_bytes": sum(tensor.nbytes for tensor in saved)}
+    saver._wait_written()
+    checkpoint, _ = read_newest(folder / "run" / "checkpoints")
+    assert checkpoint is not None
+    return costs | {"saved_bytes": sum(checkpoint.part_sizes[1:])}
 
 
 def measure(context: Any, scenario: Scenario, shows_lines: bool) -> dict[str, Any]:

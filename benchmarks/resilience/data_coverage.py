@@ -66,7 +66,8 @@ def train(folder: Path, machine: Machine, samples: int, seed: int) -> None:
         ) as averaging,
         open(folder / f"{machine.name}.log", "a", buffering=1) as log,
     ):
-        resumed = averaging.state_dict(buffers=False)["position"].get("trained", [])
+        _, position = averaging.runtime.loop.position()
+        resumed = position["data"]["trained"] if position["data"] else []
         print(json.dumps({"resumed": resumed, "has_joined": averaging.has_joined}), file=log)
         for numbers in averaging.batches(loader):
             time.sleep(STEP_S * machine.slowdown)

@@ -32,7 +32,6 @@ from lasgd.library.common.version import __version__
 
 if TYPE_CHECKING:
     from lasgd.library.api import attach, connect
-    from lasgd.library.checkpoint.checkpointer import Checkpointer
     from lasgd.library.common.devices import select_device
     from lasgd.library.communication.rendezvous.group import RankGroup
     from lasgd.library.config.averaging_config import AveragingConfig
@@ -44,7 +43,6 @@ if TYPE_CHECKING:
 __all__ = [
     "Averaging",
     "AveragingConfig",
-    "Checkpointer",
     "ConfigurationError",
     "DataError",
     "DivergenceError",
@@ -64,7 +62,6 @@ __all__ = [
 _LAZY_MODULES = {
     "Averaging": "library.runtime.averaging",
     "AveragingConfig": "library.config.averaging_config",
-    "Checkpointer": "library.checkpoint.checkpointer",
     "ElasticSampler": "library.runtime.data.sampler",
     "RankGroup": "library.communication.rendezvous.group",
     "Recorder": "library.recording.recorder",

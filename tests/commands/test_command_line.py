@@ -152,11 +152,8 @@ def test_a_folder_with_something_in_it_is_not_written_over(launched, capsys, tmp
 
 
 def started_run(folder: Path, settings: TrainSettings) -> Path:
-    cut = folder / "checkpoints" / "000001"
-    cut.mkdir(parents=True)
-    ranks = settings.ranks or 4
-    for rank in range(ranks):
-        (cut / f"rank-{rank}-of-{ranks}.pt").touch()
+    (folder / "checkpoints").mkdir(parents=True)
+    (folder / "checkpoints" / "000000000000100.safetensors").touch()
     (folder / "settings.json").write_text(settings.model_dump_json())
     (folder / "progress.jsonl").touch()
     return folder

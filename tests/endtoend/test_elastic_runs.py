@@ -6,8 +6,8 @@ import os
 import signal
 
 import pytest
-import torch
 
+from lasgd.library.checkpoint.storage import read_newest
 from run_states import read_progress
 from training_runs import Command, finished, running, wait_until
 
@@ -62,5 +62,5 @@ def test_a_run_that_loses_rank_0_ends_with_its_model_and_the_record_of_all(tmp_p
     assert ("gone", 0) in {(event.what, event.rank) for event in record.members}
     assert "rank 0 was killed by SIGKILL; rank 2 replaces it" in run.out
     assert "status" in run.out
-    latest = torch.load(max((out / "checkpoints").glob("*/rank-0-of-1.pt")), weights_only=True)
-    assert latest["averaging"]["position"]["trained"]
+    latest, _ = read_newest(out / "checkpoints")
+    assert latest.contents.position["data"]["trained"]

@@ -68,7 +68,7 @@ def test_a_run_recovers_from_nan_on_one_device_and_resumes_on_another(folder, fi
     options = (*OPTIONS, "--samples", "12000", "--checkpoints", "10", "--evaluations", "3")
     options += ("--batch-size", "64", "--condition", "step=40ms")
     with running(train(first, *options, NAN_STEP="8")) as command:
-        wait_checkpoint(folder / "run", 2, 4)
+        wait_checkpoint(folder / "run", 4)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err
     assert "rank 0 held NaN or Inf" in command.out + command.err

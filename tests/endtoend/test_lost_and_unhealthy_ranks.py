@@ -53,7 +53,7 @@ in_proc = pytest.mark.skipif(not os.path.isdir("/proc/self"), reason="looks for 
 def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_path):
     out = tmp_path / "run"
     with running(Command("--ranks", "2", *SLOW, "--out", "run", cwd=tmp_path)) as command:
-        wait_checkpoint(out, 2, 2)
+        wait_checkpoint(out, 2)
         os.kill(command.rank(1), signal.SIGKILL)
         killed_s = time.perf_counter()
         assert command.wait() == 1
@@ -66,7 +66,7 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
     assert record.status == "failed"
     assert "rank 1" in (record.error or "")
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
-        wait_checkpoint(out, 2, 12)  # it continues past the checkpoint
+        wait_checkpoint(out, 2)  # it continues past the checkpoint
         ranks.signal(0, signal.SIGINT)
         assert ranks.wait() == [130, 0], ranks.output(0) + ranks.output(1)
     assert read_run(out).status == "interrupted"
@@ -76,7 +76,7 @@ def test_a_rank_that_is_killed_ends_the_run_at_once_and_the_run_can_resume(tmp_p
 def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path):
     out = tmp_path / "run"
     with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=TORCHRUN)) as command:
-        wait_checkpoint(out, 2)
+        wait_checkpoint(out)
         # torchrun hands it to everything that its ranks have started
         command.signal(signal.SIGTERM)
         command.wait()
@@ -93,7 +93,7 @@ def test_under_torchrun_a_signal_ends_the_run_cleanly_and_it_can_resume(tmp_path
 def test_ranks_whose_torchrun_is_killed_end_by_themselves_and_say_why(tmp_path):
     out = tmp_path / "run"
     with running(Command(*SLOW, "--out", "run", cwd=tmp_path, command=TORCHRUN)) as command:
-        wait_checkpoint(out, 2)
+        wait_checkpoint(out)
         command.signal(signal.SIGKILL)
         command.wait()
         wait_until((out / "run.json").exists, "rank 0 has ended")

@@ -126,7 +126,7 @@ def test_nothing_stays_behind_when_the_first_torchrun_is_killed_or_the_link_is_c
     out = tmp_path / "run"
     with two_hosts(tmp_path) as both:
         first, _ = start(both, out, LONG)
-        wait_checkpoint(out, 2)
+        wait_checkpoint(out)
         if lost == "torchrun":
             first.signal(signal.SIGKILL)
         else:

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 import lasgd
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
@@ -49,9 +48,6 @@ def train(folder: str, name: str, environment: dict[str, str]) -> None:
         run=Path(folder, "run"),
         config=lasgd.AveragingConfig(wire="int8", start_timeout_s=LATEST_S),
     )
-    if averaging.has_joined:  # a checkpoint would take the others back
-        with pytest.raises(ConfigurationError, match="has its model already"):
-            averaging.load_state_dict({})
     signal.signal(signal.SIGTERM, lambda *_: averaging.leave())
     note = Path(folder, name)
     for (x,) in averaging.batches([(torch.randn(4, 4),)] * 10):

@@ -76,7 +76,7 @@ def test_a_rank_that_is_killed_ends_the_others_with_its_name(tmp_path, algorithm
     with running(
         Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)
     ) as ranks:
-        wait_checkpoint(tmp_path / "run", 3, 2)
+        wait_checkpoint(tmp_path / "run", 2)
         ranks.signal(2, signal.SIGKILL)
         killed_s = time.perf_counter()
         codes = ranks.wait()
@@ -91,7 +91,7 @@ def test_an_interrupted_run_goes_on_to_its_end(tmp_path, algorithm):
     with running(
         Ranks("--algorithm", algorithm, *SLOW, "--out", "run", cwd=tmp_path, world_size=3)
     ) as ranks:
-        wait_checkpoint(out, 3, 2)
+        wait_checkpoint(out, 2)
         ranks.signal(1, signal.SIGINT)
         assert ranks.wait() == [130] * 3, ranks.output(0) + ranks.output(1)
     assert read_run(out).status == "interrupted"

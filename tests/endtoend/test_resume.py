@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import signal
@@ -11,18 +12,17 @@ from itertools import chain
 import pytest
 import torch
 
-from lasgd.library.checkpoint.storage import ShardStorage
+from lasgd.library.checkpoint.storage import read_newest
 from lasgd.library.run_folder.records import read_lines, read_run
 from training_runs import (
     Command,
     Ranks,
-    complete_checkpoint_numbers,
     finished,
     positions,
     record_positions,
     running,
+    saved_samples,
     wait_checkpoint,
-    wait_until,
 )
 from wide_model import WIDE
 
@@ -46,12 +46,6 @@ SLOW += ("--evaluations", "4", "--batch-size", str(BATCH))
 WITHOUT_WORKERS = (*SLOW, "--workers", "0")
 
 
-def load_shard(out, number: int, rank: int) -> dict:
-    return torch.load(
-        out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt", weights_only=True
-    )
-
-
 def record_positions_and_initial_state(rank: int) -> None:
     """Patches the trainer in a rank process to save the state that training starts from."""
     from lasgd.recipe import rank as script
@@ -61,8 +55,7 @@ def record_positions_and_initial_state(rank: int) -> None:
     def recording_train(settings, averaging, model, optimizer, *others) -> None:
         state = {
             "model": model.state_dict(),
-            "optimizer": optimizer.state_dict(),
-            "averaging": averaging.state_dict(),
+            "optimizer": optimizer.state_dict()["state"],
         }
         torch.save(state, f"start-{rank}.pt")
         train(settings, averaging, model, optimizer, *others)
@@ -71,83 +64,45 @@ def record_positions_and_initial_state(rank: int) -> None:
     script.train = recording_train
 
 
-def record_and_keep_all_checkpoints(rank: int) -> None:
-    """Also disables pruning, which could leave no older complete checkpoint after a late kill."""
-    record_positions_and_initial_state(rank)
-    ShardStorage.prune = lambda self, keep: None  # type: ignore[method-assign]
-
-
 HOOK = f"{__name__}:{record_positions_and_initial_state.__name__}"
 
 
-def equal_states(left, right) -> bool:
-    if isinstance(left, torch.Tensor):
-        return torch.equal(left, right)
-    if isinstance(left, dict):
-        return left.keys() == right.keys() and all(
-            equal_states(left[key], right[key]) for key in left
-        )
-    if isinstance(left, list | tuple):
-        return len(left) == len(right) and all(map(equal_states, left, right))
-    return left == right
-
-
 @pytest.mark.smoke
-def test_a_killed_run_resumes_with_the_remaining_samples_from_the_newest_common_checkpoint(
-    tmp_path,
-):
+def test_a_killed_run_resumes_with_the_remaining_samples_from_the_newest_checkpoint(tmp_path):
     out = tmp_path / "run"
-    hook = f"{__name__}:{record_and_keep_all_checkpoints.__name__}"
     with running(
-        Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=hook)
+        Ranks(*SLOW, "--workers", "1", "--out", "run", cwd=tmp_path, before=HOOK)
     ) as ranks:
-        wait_checkpoint(out, 2, 8)
+        wait_checkpoint(out, 7)
         ranks.kill()
-    # Both ranks were killed before they had written their newest shards.
-    newest = max(complete_checkpoint_numbers(out, 2))
-    for path in out.glob("checkpoints/*/*.pt"):
-        if int(path.parent.name) >= newest:
-            path.unlink()
-    unfinished = out / "checkpoints" / f"{newest:06d}" / ".rank-1-of-2.pt.1.tmp"
+    unfinished = out / "checkpoints" / ".000000000009000.safetensors.1.tmp"
     unfinished.touch()
-    number = max(complete_checkpoint_numbers(out, 2))
-    shards = [load_shard(out, number, rank) for rank in range(2)]
-    before = []
+    shutil.copytree(out / "checkpoints", tmp_path / "saved")
+    saved, _ = read_newest(tmp_path / "saved")
+    before = [index for rank in range(2) for index in chain(*positions(tmp_path, rank))]
     for rank in range(2):
-        # With one fragment and fp32 a step boundary leaves nothing in the residual: put something
-        # there.
-        shards[rank]["averaging"]["residual"] += 1e-4 * (1 - 2 * rank)
-        torch.save(shards[rank], out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-2.pt")
-        before += chain(*positions(tmp_path, rank)[: shards[rank]["averaging"]["local_steps"]])
         os.rename(tmp_path / f"positions-{rank}.txt", tmp_path / f"positions-{rank}.before.txt")
 
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, before=HOOK)) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(out)
+    stored = {"model": saved.states["model"], "optimizer": saved.states["optimizer"]["state"]}
+    assert stored["optimizer"]
     for rank in range(2):
-        # What it begins with is what the checkpoint holds, momentum and residual included ...
         start = torch.load(tmp_path / f"start-{rank}.pt", weights_only=True)
-        stored = shards[rank]
-        assert equal_states(start["model"], stored["model"])
-        assert equal_states(start["optimizer"]["state"], stored["optimizer"]["state"])
-        assert start["optimizer"]["state"]
-        for key in ("residual", "local_steps", "samples"):
-            assert equal_states(start["averaging"][key], stored["averaging"][key])
-    # ... and the two attempts together see every image once per epoch, the last of which is cut
-    # short.
-    seen = Counter(
-        before
-        + [index for rank in range(2) for batch in positions(tmp_path, rank) for index in batch]
-    )
-    assert len(seen) == IMAGES and min(seen.values()) == 10_000 // IMAGES
+        torch.testing.assert_close(start, stored, rtol=0, atol=0)
+    # The two attempts together see every image once per epoch, the last of which is cut short.
+    after = [index for rank in range(2) for index in chain(*positions(tmp_path, rank))]
+    seen = Counter(before + after)
+    assert len(seen) == IMAGES and min(seen.values()) >= 10_000 // IMAGES
     # After a late round samples can be repeated, and count once. A run that starts again would
-    # repeat all of `before`.
-    assert record.samples == 10_000 <= seen.total() < 10_000 + len(before)
-    assert len(set(before)) <= record.resumed_from_samples <= len(before)
+    # repeat all of them.
+    assert record.resumed_from_samples == saved.contents.samples <= len(before)
+    assert 10_000 - record.resumed_from_samples <= len(after) < record.samples == 10_000
     assert not unfinished.exists()
     metrics = read_lines(out / "metrics.jsonl")
     assert [line["samples"] for line in metrics] == sorted({line["samples"] for line in metrics})
-    assert metrics[-1]["wall_s"] > shards[0]["averaging"]["elapsed_s"]
+    assert metrics[-1]["wall_s"] > saved.contents.elapsed_s
     assert record.final is not None
     assert record.final.top1 is not None
     # Uninterrupted runs of this length end at 0.94 and 0.95.
@@ -160,7 +115,7 @@ def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
     with running(
         Command("--ranks", "2", *WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)
     ) as command:
-        number = wait_checkpoint(out, 2, 3)
+        wait_checkpoint(out, 3)
         command.signal(signal.SIGKILL)
         command.wait_gone()
     assert not (out / "run.json").exists()
@@ -172,7 +127,7 @@ def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
         assert "continue its run with lasgd train --resume" in command.err
 
     with running(Command("--resume", "run", *WIDE, cwd=tmp_path)) as command:
-        wait_checkpoint(out, 2, number + 3)
+        wait_checkpoint(out, 3)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err
         command.wait_gone()
@@ -182,80 +137,55 @@ def test_ranks_die_with_the_command_and_the_run_resumes_where_it_was(tmp_path):
     assert record.final is None
     assert "Traceback" not in command.out + command.err
     # The interruption saved one more checkpoint, where the ranks agreed to stop.
-    newest = max(complete_checkpoint_numbers(out, 2))
-    drawn = sum(load_shard(out, newest, rank)["averaging"]["samples"] for rank in range(2))
-    assert record.samples <= drawn
+    samples = saved_samples(out)
+    assert record.samples <= samples
 
     shutil.copytree(out, tmp_path / "copy")
     with running(Ranks("--resume", "copy", *WIDE, "--workers", "0", cwd=tmp_path)) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(tmp_path / "copy")
     assert record.samples >= 10_000
-    assert drawn / 2 < record.resumed_from_samples <= drawn  # a repeated sample counts once
+    assert record.resumed_from_samples == samples
 
 
 @pytest.mark.timeout(400)  # three runs, one after the other
 def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
     out = tmp_path / "run"
     with running(Ranks(*WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)) as ranks:
-        wait_checkpoint(out, 2, 4)
+        wait_checkpoint(out, 4)
         ranks.kill()
-    first = max(complete_checkpoint_numbers(out, 2))
 
     before = f"{__name__}:{record_positions.__name__}"
     with running(
         Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=4, before=before)
     ) as ranks:
-        wait_checkpoint(out, 4, first + 4)
-        wait_until(
-            lambda: not complete_checkpoint_numbers(out, 2),
-            "the four have removed the shards of the two",
-        )
+        wait_checkpoint(out, 4)
         ranks.kill()
     assert len({tuple(positions(tmp_path, rank)[0]) for rank in range(4)}) == 4
-    second = max(complete_checkpoint_numbers(out, 4))
-    # The kill may have interrupted a newer checkpoint, from whose shards the run would resume.
-    for shard in out.glob("checkpoints/*/rank-*.pt"):
-        if int(shard.parent.name) > second:
-            shard.unlink()
-    samples = [
-        torch.load(path, weights_only=True)["averaging"]["samples"]
-        for path in shard_paths(out, second, 4)
-    ]
+    samples = saved_samples(out)
 
     with running(Command("--resume", "run", *WIDE, "--ranks", "1", cwd=tmp_path)) as command:
         assert command.wait() == 0, command.err
     record = finished(out)
-    # a repeated sample counts once
-    assert sum(samples) / 2 < record.resumed_from_samples <= sum(samples)
+    assert record.resumed_from_samples == samples
     assert record.world_size == len(record.ranks) == 1
-    assert record.ranks[0].samples >= 10_000
-    assert f"checkpoint {second} was saved by 4 ranks" in " ".join(record.notes)
+    assert record.samples == 10_000
     assert record.final is not None and record.final.top1 is not None
     assert record.final.top1 > 0.8  # as in the test above
 
 
-def shard_paths(out, number: int, ranks: int) -> list:
-    return [
-        out / "checkpoints" / f"{number:06d}" / f"rank-{rank}-of-{ranks}.pt"
-        for rank in range(ranks)
-    ]
-
-
 def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
-    """In a rank: on rank 1 files larger than a megabyte no longer fit."""
-    import resource
+    """In a rank: later checkpoints do not fit."""
+    from lasgd.library.checkpoint import storage
 
-    from lasgd.library.checkpoint.storage import ShardStorage
+    save_tensors = storage.save_tensors
 
-    start_save = ShardStorage.start_save
+    def until_full(path, *contents) -> None:
+        if len(list(path.parent.iterdir())) >= 2:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        save_tensors(path, *contents)
 
-    def until_full(self: ShardStorage, number: int, state):
-        if rank == 1 and len(list(self.folder.glob("*/rank-1-*.pt"))) >= 2:
-            resource.setrlimit(resource.RLIMIT_FSIZE, (2**20, 2**20))
-        return start_save(self, number, state)
-
-    ShardStorage.start_save = until_full  # type: ignore[method-assign]
+    storage.save_tensors = until_full
 
 
 def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_the_run(tmp_path):
@@ -263,30 +193,16 @@ def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_
     with running(Ranks(*WITHOUT_WORKERS, "--out", "run", cwd=tmp_path, before=hook)) as ranks:
         assert ranks.wait() == [0, 0], ranks.output(0) + ranks.output(1)
     record = finished(out)
-    large = ("rank 1: run/checkpoints/", "rank 1: run/replicas/")
-    refused = [note for note in record.notes if "could not be written: File too large" in note]
-    assert refused
-    assert all(note.startswith(large) for note in refused), record.notes
-    assert any(note.startswith(large[0]) for note in refused), record.notes
-    others = set(record.notes) - set(refused)  # where the tests' own disk is slow
-    assert all(
-        "the disk was busy" in note or "the disk is still busy" in note for note in others
-    ), record.notes
-    assert "rank 1: run/checkpoints/" in ranks.output(1)  # at once, in its own log
-    assert "could not be written: File too large" in ranks.output(0)  # and in the summary
-    numbers = complete_checkpoint_numbers(out, 2)
-    assert numbers
-    assert all(
-        load_shard(out, numbers[-1], rank)["averaging"]["checkpoint"] == numbers[-1]
-        for rank in range(2)
-    )
-    assert not list(out.rglob("*.tmp"))
+    assert any("No space left on device" in note for note in record.notes), record.notes
+    assert "No space left on device" in ranks.output(0)
+    checkpoint, problems = read_newest(out / "checkpoints")
+    assert not problems and 0 < checkpoint.contents.samples < record.samples
 
 
 def test_another_model_or_setting_is_refused_and_nothing_is_lost(tmp_path):
     out = tmp_path / "run"
     with running(Ranks(*WITHOUT_WORKERS, "--out", "run", cwd=tmp_path)) as ranks:
-        wait_checkpoint(out, 2)
+        wait_checkpoint(out)
         ranks.kill()
     before = set(out.rglob("*"))
     for options, expected in (

@@ -64,7 +64,7 @@ LONG = (*WIDE, "--samples", "100000", "--evaluations", "0", "--checkpoints", "40
 
 def test_a_rank_that_is_killed_is_named_within_the_time_out(tmp_path):
     with running(Ranks(*OPTIONS, *LONG, "--timeout-s", "60", cwd=tmp_path)) as ranks:
-        wait_checkpoint(tmp_path / "run", 2)
+        wait_checkpoint(tmp_path / "run")
         ranks.signal(1, signal.SIGKILL)
         killed_s = time.perf_counter()
         assert ranks.wait() == [1, -signal.SIGKILL]
@@ -77,7 +77,7 @@ def test_a_rank_that_is_killed_is_named_within_the_time_out(tmp_path):
 
 def test_ctrl_c_ends_all_ranks_in_the_same_step_and_the_run_goes_on_from_there(tmp_path):
     with running(Ranks(*OPTIONS, *LONG, cwd=tmp_path)) as ranks:
-        wait_checkpoint(tmp_path / "run", 2)
+        wait_checkpoint(tmp_path / "run")
         ranks.signal(1, signal.SIGINT)
         assert ranks.wait() == [130, 0], ranks.output(0) + ranks.output(1)
     record = read_run(tmp_path / "run")
@@ -85,10 +85,10 @@ def test_ctrl_c_ends_all_ranks_in_the_same_step_and_the_run_goes_on_from_there(t
     first, second = record.ranks
     assert first.local_steps == second.local_steps
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path)) as ranks:
-        wait_checkpoint(tmp_path / "run", 2, wait_checkpoint(tmp_path / "run", 2) + 3)
+        wait_checkpoint(tmp_path / "run", 3)
         ranks.signal(0, signal.SIGINT)
         assert ranks.wait() == [130, 0], ranks.output(0) + ranks.output(1)
-    assert read_run(tmp_path / "run").ranks[0].local_steps > first.local_steps
+    assert read_run(tmp_path / "run").samples > record.samples
 
 
 UNHEALTHY = '''

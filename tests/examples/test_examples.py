@@ -12,6 +12,7 @@ import torch
 from PIL import Image
 
 from example_diffs import EXAMPLES, changed_lines
+from lasgd.library.run_folder.records import read_run
 from training_runs import Command, running
 
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
@@ -84,14 +85,12 @@ def images(tmp_path):
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.smoke
-def test_digits_end_with_one_model_and_resume_after_any_epoch(tmp_path):
-    script = str(EXAMPLES / "digits.py")
-    assert "epoch 2: " in run_script(*TORCHRUN, script, "--epochs", "2", cwd=tmp_path)
-    assert_equal(*saved(tmp_path, "digits-{}-2.pt"))
-    (tmp_path / "digits-0-2.pt").unlink()
-    output = run_script(*TORCHRUN, script, "--epochs", "2", "--resume", "1", cwd=tmp_path)
+def test_digits_end_with_one_model_and_resume_for_more_epochs(tmp_path):
+    digits = (*TORCHRUN, KEEP_MODEL, str(EXAMPLES / "digits.py"), "--run", "run")
+    assert "epoch 1: " in run_script(*digits, "--epochs", "1", cwd=tmp_path)
+    output = run_script(*digits, "--epochs", "2", cwd=tmp_path)
     assert "epoch 1: " not in output and "epoch 2: " in output
-    assert_equal(*saved(tmp_path, "digits-{}-2.pt"))
+    assert_equal(*saved(tmp_path, "kept-{}.pt"))
 
 
 @pytest.mark.slow
@@ -105,11 +104,10 @@ def test_the_gpt_ends_with_one_model(tmp_path):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_images_end_with_one_model(tmp_path, images):
-    output = run_script(
-        *TORCHRUN, str(EXAMPLES / "imagenet.py"), *images, "--epochs", "2", cwd=tmp_path
-    )
+    script = str(EXAMPLES / "imagenet.py")
+    output = run_script(*TORCHRUN, script, *images, "--epochs", "2", "--run", "run", cwd=tmp_path)
     assert output.count("epoch 2: ") == 2
-    assert_equal(*saved(tmp_path, "imagenet-{}-2.pt"))
+    assert read_run(tmp_path / "run").replicas_identical
 
 
 @pytest.mark.slow
@@ -135,10 +133,10 @@ def test_two_nodes_end_with_one_model(tmp_path):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_sharded_model_is_saved_and_resumed(tmp_path):
-    four = (*TORCHRUN[:-1], "4", str(EXAMPLES / "sharded.py"), "--per-node", "2")
-    assert "epoch 1 is saved" in run_script(*four, "--epochs", "1", cwd=tmp_path)
-    output = run_script(*four, "--epochs", "2", "--resume", cwd=tmp_path)
-    assert "epoch 1 is saved" not in output and "epoch 2 is saved" in output
+    four = (*TORCHRUN[:-1], "4", str(EXAMPLES / "sharded.py"), "--per-node", "2", "--run", "run")
+    assert "epoch 1 is done" in run_script(*four, "--epochs", "1", cwd=tmp_path)
+    output = run_script(*four, "--epochs", "2", cwd=tmp_path)
+    assert "epoch 1 is done" not in output and "epoch 2 is done" in output
     assert float(output.rpartition("at the end: ")[2].partition("%")[0]) > 80
 
 

@@ -10,7 +10,7 @@ import signal
 from contextlib import ExitStack
 
 import pytest
-import torch
+from safetensors.torch import load_file
 
 from training_runs import Command, running, wait_until
 
@@ -96,7 +96,7 @@ def models(tmp_path) -> list[str]:
 
 def assert_has_fallback_model(command: Command) -> None:
     [path] = re.findall(r"The model is in (\S+)", command.err)
-    assert f"weight {torch.load(path)['weight'].item()}" in command.out
+    assert f"weight {load_file(path)['weight'].item()}" in command.out
 
 
 @pytest.mark.parametrize("fails", ["0 attach, 1 attach", "1 import"])
@@ -126,11 +126,10 @@ def test_a_script_that_saves_on_a_lost_rank_0_gets_its_model_and_a_warning(run):
 
 
 @pytest.mark.slow
-def test_a_leader_that_is_killed_after_training_fails_both_commands_but_costs_no_model(run):
+def test_a_leader_that_is_killed_after_training_fails_both_commands(run):
     first, second = run(IS_KILLED="0 end")
     assert (first.wait(), second.wait()) == (1, 1), first.err + second.err
     assert "the leader, rank 0, did not reach the end of its script" in second.err
-    assert_has_fallback_model(second)
 
 
 @pytest.mark.slow
@@ -140,9 +139,9 @@ def test_the_last_machine_to_be_preempted_saves_the_model_of_a_run_without_check
     stops_if = f"{IS_RANK_0_LOST} and reach('alone')"
     first, second = run(IS_PREEMPTED="0 training, 1 alone", STOPS_IF=stops_if)
     assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
-    assert "all ranks have left" in second.err and "all ranks have left" not in first.err
-    [name] = models(tmp_path)
-    assert name in second.err and torch.load(tmp_path / name)["weight"].isfinite()
+    assert "no rank is known" in second.err and "no rank is known" not in first.err
+    [path] = tmp_path.glob("*.safetensors")
+    assert path.name in second.err and load_file(path)["weight"].isfinite()
 
 
 @pytest.mark.slow
@@ -157,7 +156,7 @@ def test_a_replacement_that_is_still_starting_when_the_run_has_ended_is_terminat
 
 @pytest.mark.parametrize(("is_preempted", "exit_code"), [(True, 0), (False, 1)])
 @pytest.mark.slow
-def test_a_machine_that_gives_up_on_a_lost_lighthouse_saves_its_model_and_ends(
+def test_a_machine_that_gives_up_on_a_lost_lighthouse_ends_and_succeeds_only_with_a_model(
     run, tmp_path, is_preempted, exit_code
 ):
     max_outage_s = 600 if is_preempted else 1
@@ -167,8 +166,9 @@ def test_a_machine_that_gives_up_on_a_lost_lighthouse_saves_its_model_and_ends(
     if is_preempted:
         second.signal(signal.SIGTERM)
     assert second.wait(60) == exit_code, second.err
-    [name] = models(tmp_path)
-    assert name in second.err and torch.load(tmp_path / name)["weight"].isfinite()
+    if is_preempted:
+        [path] = tmp_path.glob("*.safetensors")
+        assert path.name in second.err and load_file(path)["weight"].isfinite()
 
 
 @pytest.mark.slow

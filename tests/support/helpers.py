@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,8 @@ from torch import nn
 
 import lasgd
 from attach_options import attach_arguments
-from lasgd.library.checkpoint.storage import list_shards
+from lasgd.library.checkpoint.encoding import encode_state
+from lasgd.library.checkpoint.storage import Contents, write_checkpoint
 from scripted_network import ScriptedNetwork
 from simulated_device import act_as_training_thread, current_device
 
@@ -133,12 +133,14 @@ def values(model: nn.Module) -> torch.Tensor:
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()]).cpu()
 
 
-def complete_checkpoints(folder: Path) -> list[tuple[int, int]]:
-    """Returns (number, shard count) of every checkpoint in `folder` whose shards all exist, oldest
-    first.
-    """
-    counts = Counter((file.number, file.num_shards) for file in list_shards(folder))
-    return sorted(key for key, count in counts.items() if count == key[1])
+def write_state(folder: Path, samples: int, state: Any) -> Path:
+    """Writes a checkpoint whose model has this `state`, and returns its path."""
+    tensors: dict[str, torch.Tensor] = {}
+    states = {"model": encode_state(state, "model", tensors.__setitem__)}
+    position = {"epochs_done": 0, "data": None}
+    contents = Contents(samples, 0.0, 0, position, (None, 1.0), "0.1", [], states)
+    write_checkpoint(folder, contents, tensors)
+    return folder / f"{samples:015d}.safetensors"
 
 
 def needs_torch(release: str, reason: str) -> pytest.MarkDecorator:

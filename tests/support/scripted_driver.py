@@ -25,6 +25,7 @@ from lasgd.library.core.algorithm_requests import (
     WaitLastStep,
     WaitNextRound,
 )
+from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
@@ -173,7 +174,12 @@ class Ranks:
         """What the rank stands for: x + r of the parameters, float64, (d,)."""
         replica = self.replicas[rank]
         x = torch.cat([e.tensor().detach().double().reshape(-1) for e in replica.layout.slots])
-        return x + replica.wait_state(1.0)["residual"].double()
+        for entry in replica.store.states:
+            # In any other state, the memory holds weights or outdated values.
+            if entry.state in (ResidualState.CORRECTION, ResidualState.REMAINDER):
+                residual = entry.views.residual_parameters
+                x.narrow(0, entry.views.fragment.begin, len(residual)).add_(residual)
+        return x
 
     def sum_of_z(self) -> Tensor:
         return sum(self.z(rank) for rank in range(self.n))

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from lasgd.library.run_folder.file_utils import find_checkpoints
 from lasgd.library.run_folder.records import RunRecord, read_run
 from ports import free_port
 from warm_python import Python
@@ -34,31 +35,21 @@ def wait_until(condition: Callable[[], Any], what: str, timeout_s: float = LIMIT
     return value
 
 
-def complete_checkpoint_numbers(out: Path, world_size: int) -> list[int]:
-    """Returns the numbers of the checkpoints that have a shard of every rank, oldest first."""
-    return sorted(
-        int(checkpoint.name)
-        for checkpoint in (out / "checkpoints").glob("*")
-        if all(
-            (checkpoint / f"rank-{rank}-of-{world_size}.pt").exists() for rank in range(world_size)
-        )
-    )
+def saved_samples(out: Path) -> int:
+    """Returns the samples of the newest checkpoint in a run folder, or 0."""
+    return max((int(path.stem) for path in find_checkpoints(out / "checkpoints")), default=0)
 
 
-def wait_checkpoint(out: Path, world_size: int, number: int = 1) -> int:
-    """Waits until checkpoint `number` or a later one is complete, and returns its number."""
+def wait_checkpoint(out: Path, count: int = 1) -> int:
+    """Waits until `count` newer checkpoints have been saved, and returns the last one's samples."""
+    seen = {saved_samples(out)}
 
-    def newest() -> int | None:
-        return max(
-            (
-                checkpoint
-                for checkpoint in complete_checkpoint_numbers(out, world_size)
-                if checkpoint >= number
-            ),
-            default=None,
-        )
+    def has_all() -> bool:
+        seen.add(saved_samples(out))
+        return len(seen) > count
 
-    return wait_until(newest, f"checkpoint {number} in {out}")
+    wait_until(has_all, f"{count} checkpoints in {out}")
+    return max(seen)
 
 
 class Command:

@@ -76,7 +76,7 @@ def _malformed_message(optimizer, age, strength):
 def _malformed_header(optimizer, age, strength):
     if age % 20 == 0:
         for counters in _instances("RankCounters"):
-            counters.record_checkpoint(-1)
+            counters.add_wait(float("inf"))
 
 
 KINDS = {

@@ -178,7 +178,7 @@ class MachineRegistry:
     Runs on the store server's thread. Any thread may read the attributes, and call `end`.
     """
 
-    operations: Collection[str] = ("machine", "script_state", "gain", "helpers", "disconnected")
+    operations: Collection[str] = ("machine", "gain", "helpers", "disconnected")
 
     def __init__(
         self,
@@ -225,9 +225,6 @@ class MachineRegistry:
             if operation == "machine":
                 report = decode(payload, "a launcher", "its report", schema=MachineReport)
                 self._record(report, reply, now_s)
-            elif operation == "script_state":
-                rank = decode(payload, "a rank", operation, schema=Rank)
-                reply([script_state(self._reports(now_s), rank).encode()])
             elif operation == "gain":
                 self.gain = decode(payload, "the main program", "its gain", schema=Gain)
                 reply([])

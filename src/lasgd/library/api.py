@@ -140,25 +140,26 @@ def _wait_attached(arguments: AttachArguments) -> Averaging:
         group = role.wait_group(arguments.config, lambda: _wait_group(arguments))
         _on_error(cleanup, group.leave)
 
-        # 3. Agree on the settings and on the initial weights.
+        # 3. Agree on the settings, and on the initial weights or a checkpoint.
         plan = wait_plan(arguments, role, group)
         files.open(plan, shared_settings(plan, arguments.adapt_steps))
         _on_error(cleanup, files.release)
-        initial = wait_synchronized(plan, arguments)
+        batch_sizes = wait_synchronized(plan, arguments)
+        files.wait_restored(plan)
 
         # 4. Create the background workers, and hook into the optimizers.
-        runtime = RankRuntime(plan, initial.batch_sizes)
+        runtime = RankRuntime(plan, batch_sizes)
         _on_error(cleanup, runtime.close)
         files.bind(runtime)
 
-        # 5. Continue from the model of a run in progress, or from a checkpoint.
+        # 5. Continue from the model of a run in progress, or with the progress of the checkpoint.
         if group.is_joining:
             runtime.wait_joined(plan.config.start_timeout_s)
         runtime.workers.sync.wait_attached()
-        checkpointer = files.wait_resumed(runtime, initial.must_resume)
+        state = files.wait_resumed(runtime)
 
         _link_to_launcher(runtime)
-        return Averaging(runtime, checkpointer)
+        return Averaging(runtime, state)
 
 
 def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> RankGroup:
@@ -202,9 +203,7 @@ def _link_to_launcher(runtime: RankRuntime) -> None:
     """Under `lasgd run`, reports the rank's state, handles signals, and saves a lost model."""
     state_file = os.environ.get(STATE_FILE)
     if state_file and runtime.group.is_elastic:
-        saver = FallbackSaver(
-            runtime.context, runtime.leadership, runtime.role.whole, runtime.close
-        )
+        saver = FallbackSaver(runtime)
         launcher = LauncherLink(runtime, Path(state_file))
         runtime.add_component(launcher)
         runtime.add_component(StopSignalHandler(runtime, launcher, saver))

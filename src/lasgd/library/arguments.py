@@ -25,10 +25,6 @@ from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers, op
 
 WEIGHTINGS = ("samples", "shard")
 
-DEFAULT_CHECKPOINTS = 10
-DEFAULT_CHECKPOINT_EVERY_S = 300.0
-"""The checkpoint schedule of `attach(run=...)`, unless the config has one."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class AttachArguments:
@@ -80,10 +76,6 @@ def parse_arguments(
     _check_algorithm(resolved, config, group)
     can_weight = _check_weighting(weighting, resolved, adapt_steps, optimizers)
     files = create_run_files(run, trackers)
-    if files.saves_checkpoints and not (config.checkpoints or config.checkpoint_every_s):
-        config = replace(
-            config, checkpoints=DEFAULT_CHECKPOINTS, checkpoint_every_s=DEFAULT_CHECKPOINT_EVERY_S
-        )
     return AttachArguments(
         model=_combine_models(model),
         optimizers=optimizers,

@@ -6,7 +6,7 @@ import itertools
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from lasgd.library.algorithms import registry
 from lasgd.library.algorithms.registry import Algorithm
@@ -29,15 +29,6 @@ from lasgd.library.runtime.membership.initial_sync import wait_initial_sync
 from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 from lasgd.library.runtime.run_plan import RunPlan
-
-
-class InitialState(NamedTuple):
-    """What the ranks have learned from each other before the first round."""
-
-    batch_sizes: Mapping[int, int]
-    """The samples per step of each initial member."""
-    must_resume: bool
-    """Whether the weights were not synchronized, because some rank has a checkpoint."""
 
 
 def wait_plan(arguments: AttachArguments, role: Role, group: RankGroup) -> RunPlan:
@@ -91,8 +82,6 @@ def shared_settings(plan: RunPlan, adapt_steps: bool) -> dict[str, Any]:
         "seconds": plan.seconds,
         "wire": config.wire,
         "steps_per_round": config.steps_per_round,
-        "checkpoints": config.checkpoints,
-        "checkpoint_every_s": config.checkpoint_every_s,
         "the version of the lasgd protocol": PROTOCOL_VERSION,
         "algorithm": plan.algorithm.name,
         "fragments": config.fragments,
@@ -105,24 +94,25 @@ def shared_settings(plan: RunPlan, adapt_steps: bool) -> dict[str, Any]:
     }
 
 
-def wait_synchronized(plan: RunPlan, arguments: AttachArguments) -> InitialState:
+def wait_synchronized(plan: RunPlan, arguments: AttachArguments) -> Mapping[int, int]:
     """Compares the settings and models of all ranks, and gives them the same weights. Collective.
 
-    Raises ConfigurationError if they differ, and PeerError.
+    If a rank has a checkpoint, all get that instead. Returns the samples per step of each initial
+    member. Raises ConfigurationError if the ranks differ, and PeerError.
     """
     role = plan.role
     group = plan.group
     if not role.is_member:  # it gets the weights from its leader
         batch_sizes = dict.fromkeys(group.members, plan.batch_size)
         role.wait_members(group)
-        return InitialState(batch_sizes, must_resume=False)
+        return batch_sizes
 
     settings = shared_settings(plan, arguments.adapt_steps)
     settings["run"] = arguments.files.kind
     settings["the statistics in lasgd's status header"] = ", ".join(SHARED_STATISTICS)
     if plan.config.transport == "gloo":  # a joining rank must fail before it is admitted
         settings["the system and the release of Gloo"] = gloo_build()
-    batch_sizes, must_resume = wait_initial_sync(
+    batch_sizes = wait_initial_sync(
         group,
         settings,
         plan.batch_size,
@@ -130,12 +120,13 @@ def wait_synchronized(plan: RunPlan, arguments: AttachArguments) -> InitialState
         plan.layout,
         plan.config.start_timeout_s,
         has_checkpoint=arguments.files.has_checkpoint(),
+        wait_checkpoint=lambda: arguments.files.wait_checkpoint(plan),
     )
     role.wait_members(group)  # a lost rank may have changed the members
     if plan.samples is not None:
         smallest_batch = min(batch_sizes.values())
         check_budget(f"samples: {plan.samples:,}", plan.samples, group.world_size, smallest_batch)
-    return InitialState(batch_sizes, must_resume)
+    return batch_sizes
 
 
 def _create_layout(arguments: AttachArguments, role: Role) -> FlatLayout:

@@ -8,13 +8,16 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from lasgd.library.checkpoint.automatic import AutomaticCheckpoints
-from lasgd.library.checkpoint.checkpointer import Checkpointer
-from lasgd.library.common.errors import PeerError
+from lasgd.library.checkpoint.saving import CheckpointSaver
+from lasgd.library.checkpoint.script_state import ScriptState
+from lasgd.library.checkpoint.storage import Checkpoint, read_checkpoint, read_newest
+from lasgd.library.checkpoint.transfer import wait_newest
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.extras import require
 from lasgd.library.recording.trackers import Tracker, TrackerSink, check_trackers
-from lasgd.library.run_folder.file_utils import find_paths
-from lasgd.library.runtime.averaging import Averaging
+from lasgd.library.run_folder.file_utils import find_checkpoints
+from lasgd.library.runtime.membership.initial_sync import unique_state
+from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.rank_runtime import RankRuntime
 from lasgd.library.runtime.run_plan import RunPlan
 
@@ -56,14 +59,20 @@ class RunFiles:
         """Returns whether this rank has a checkpoint from which the run would resume."""
         return False
 
+    def wait_checkpoint(self, plan: RunPlan) -> None:
+        """Gets the newest checkpoint of any member, if one `has_checkpoint`. Collective."""
+
+    def wait_restored(self, plan: RunPlan) -> None:
+        """Loads that checkpoint into the model and the optimizers, before the runtime exists."""
+
     def bind(self, runtime: RankRuntime) -> None:
         """Subscribes the outputs to the metrics of `runtime`."""
         for tracker in self._trackers:
             sink = TrackerSink(tracker, runtime.leadership, self._folder, self._settings)
             runtime.metrics_logger.add_sink(sink)
 
-    def wait_resumed(self, runtime: RankRuntime, must_resume: bool) -> Checkpointer | None:
-        """Resumes from the newest checkpoint of any rank, and returns the checkpointer, if any."""
+    def wait_resumed(self, runtime: RankRuntime) -> ScriptState | None:
+        """Restores the run's progress, and starts to save checkpoints. Returns what they hold."""
         return None
 
 
@@ -102,45 +111,95 @@ class CheckpointedRunFiles(RecordedRunFiles):
     kind = "checkpoints"
     saves_checkpoints = True
 
+    def __init__(self, trackers: Sequence[str | Tracker], recorder: Recorder):
+        super().__init__(trackers, recorder)
+        self._checkpoints = recorder.folder / "checkpoints"
+        self._newest: Checkpoint | None = None
+
     def open(self, plan: RunPlan, shared_settings: Mapping[str, Any]) -> None:
         """Registers this rank in the run folder. A larger budget reopens a finished run."""
+        self._state = ScriptState(plan, self.warn)
         self._recorder.extend(plan.samples, plan.seconds)
         super().open(plan, shared_settings)
+        for name, _ in plan.role.averaged.named_parameters():
+            if name in plan.layout.local:
+                self.warn(
+                    f"{name!r} differs between ranks, but checkpoints hold only the leader's "
+                    "values, which all ranks get when the run resumes. Save the others yourself"
+                )
 
     def has_checkpoint(self) -> bool:
-        """Returns whether the run folder has a checkpoint shard."""
-        return any(find_paths(self._recorder.folder, "checkpoints/*/rank-*-of-*.pt"))
+        """Returns whether the run folder has a checkpoint, even a damaged one."""
+        return bool(find_checkpoints(self._checkpoints))
 
-    def wait_resumed(self, runtime: RankRuntime, must_resume: bool) -> Checkpointer | None:
-        """Makes the run save checkpoints, and resumes from the newest of any rank. Collective."""
+    def wait_checkpoint(self, plan: RunPlan) -> None:
+        """Gets the newest checkpoint of any member. Raises ConfigurationError and PeerError."""
+        if not plan.algorithm.shares_run_state and plan.group.world_size > 1:
+            raise ConfigurationError(
+                f"a run of {plan.algorithm.name} cannot be resumed, because a checkpoint holds "
+                "only one of its models. Start a new run in another folder"
+            )
+        known = unique_state(plan.role.averaged).values()
+        timeout_s = plan.config.start_timeout_s
+        self._newest = wait_newest(plan.group, self._checkpoints, known, timeout_s, self.warn)
+
+    def wait_restored(self, plan: RunPlan) -> None:
+        """Loads the checkpoint, if there is one, so that the replica starts from its model."""
+        if plan.group.is_joining:  # the others may have resumed while this rank was disconnected
+            return
+        self._newest = _wait_shared(plan.role, self._newest)
+        if self._newest is not None:
+            self._state.restore(self._newest, restores_model=True)
+            plan.role.wait_loaded()
+
+    def wait_resumed(self, runtime: RankRuntime) -> ScriptState:
+        """Restores the run's progress, and starts to save checkpoints. Returns what they hold."""
         recorder = self._recorder
-        objects: dict[str, Any] = {"model": runtime.role.module}
-        for index, optimizer in enumerate(runtime.workers.optimizers):
-            name = f"optimizer {index}" if index else "optimizer"
-            objects[name] = optimizer
-        folder = recorder.folder / "checkpoints"
-        checkpointer = Checkpointer(
-            folder, Averaging(runtime), objects, is_leader=recorder.is_leader, warn=self.warn
+        if runtime.has_joined:
+            self._wait_restored_after_joining(runtime)
+        elif self._newest is not None:
+            contents = self._newest.contents
+            runtime.wait_resumed(
+                contents.round, contents.samples, contents.elapsed_s, contents.position
+            )
+            if recorder.is_leader():
+                message = f"{recorder.folder}: resuming at {runtime.progress:.1%} of the budget"
+                logging.getLogger("lasgd").warning(message)
+        self._newest = None  # which closes the file
+
+        saver = CheckpointSaver(
+            self._checkpoints, runtime, self._state, recorder.is_leader, self.warn
         )
         # It precedes the recorder, so that the checkpoint of a stopped run is complete when
         # run.json says so.
-        runtime.add_component(AutomaticCheckpoints(checkpointer, runtime), before=recorder)
+        runtime.add_component(saver, before=recorder)
+        return self._state
 
-        # Of the ranks of a node, only the leader has heard from the other members.
-        must_resume = runtime.role.wait_first("must resume", must_resume)
-        if not must_resume and not runtime.has_joined:
-            checkpointer.start_new_run()
-        elif checkpointer.resume():
-            runtime.workers.write_monitor.continue_run()
-            if recorder.is_leader():
-                progress = runtime.loop_state.progress
-                message = f"{recorder.folder}: resuming at {progress:.1%} of the budget"
-                logging.getLogger("lasgd").warning(message)
-        elif must_resume:  # the ranks' weights may differ
-            raise PeerError(
-                f"{folder}: the only checkpoint was lost while the ranks resumed. Start them again"
+    def _wait_restored_after_joining(self, runtime: RankRuntime) -> None:
+        """Restores what the run could not give this rank, such as its scheduler, from its disk."""
+        own = read_newest(self._checkpoints)[0] if runtime.role.is_member else None
+        samples = runtime.run_state.samples
+        if own is not None and own.contents.samples > samples:
+            self.warn(
+                f"this rank has joined a run at {samples:,} samples, although {own.path} has "
+                f"{own.contents.samples:,}. It is kept until the run has caught up. To resume from "
+                "it, stop all ranks and start them together: give `lasgd run` on the first machine "
+                "the option --machines"
             )
-        return checkpointer
+            own = None
+        checkpoint = _wait_shared(runtime.role, own)
+        if checkpoint is not None:
+            self._state.restore(checkpoint, restores_model=False)
+            runtime.loop.resume_epochs(checkpoint.contents.position)
+
+
+def _wait_shared(role: Role, checkpoint: Checkpoint | None) -> Checkpoint | None:
+    """Returns the member's `checkpoint` on all ranks of its node, which read the same file."""
+    own_path = None if checkpoint is None else str(checkpoint.path.absolute())
+    path = role.wait_first("resume", own_path)
+    if role.is_member or path is None:
+        return checkpoint
+    return read_checkpoint(Path(path))
 
 
 def create_run_files(

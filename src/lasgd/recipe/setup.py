@@ -120,8 +120,7 @@ def averaging_config(
         averages_on=settings.averages_on,
         ddp=settings.algorithm == "sync_sgd",
         checkpoints=settings.checkpoints,
-        # --checkpoints 0 turns off those by time too.
-        checkpoint_every_s=settings.checkpoint_every_s if settings.checkpoints else 0.0,
+        checkpoint_every_s=settings.checkpoint_every_s,
         start_timeout_s=settings.start_timeout_s,
         must_match=must_match,
     )

@@ -50,7 +50,7 @@ def descend(ranks: Ranks, rounds: int) -> Ranks:
 
 
 def common_mean(replicas) -> torch.Tensor:
-    first, *others = (replica.wait_state(1.0)["latest_mean"] for replica in replicas)
+    first, *others = (replica.latest_mean.values.clone() for replica in replicas)
     assert all(torch.equal(first, other) for other in others)
     return first
 

@@ -195,17 +195,6 @@ def test_a_large_fragment_is_measured_chunk_by_chunk(monkeypatch):
     assert ranks.replicas[1].health is Health.DIVERGED
 
 
-def test_one_that_was_recovering_when_it_was_stored_recovers_when_it_continues():
-    ranks = started()
-    ranks.boundary()
-    ranks.replicas[1].load_state(ranks.replicas[1].wait_state(1.0) | {"is_recovering": True})
-    ranks.round()
-    assert [incident.rank for incident in ranks.run_states[0].membership.health_incidents] == [1]
-    for _ in range(3):
-        ranks.round()
-    assert not ranks.replicas[1].is_recovering
-
-
 def test_it_is_found_in_a_fragment_that_has_just_been_cut_out_of_others_too():
     ranks = started(fragments=4)
     for run_state in ranks.run_states:

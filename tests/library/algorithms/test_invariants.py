@@ -290,5 +290,4 @@ def test_independent_ranks_end_at_their_own_share_of_the_budget_once():
     ranks.tallies[0].request(RankRequestFlags.END)
     ranks.step(0)
     assert ranks.run_states[0].end.name == "SAMPLES"
-    assert ranks.run_states[0].checkpoint == 0
     assert ranks.run_states[1].end is None

@@ -1,8 +1,6 @@
-"""Outer momentum in `lasgd`: on quadratics in virtual time, and through a checkpoint."""
+"""Outer momentum in `lasgd`: on quadratics in virtual time."""
 
 from __future__ import annotations
-
-import math
 
 import pytest
 import torch
@@ -127,31 +125,10 @@ def test_each_fragment_reckons_from_its_own_mean_and_new_partitions_keep_it():
     assert x_of(replica) == [2.5, 2.0]
 
 
-def test_a_resumed_replica_keeps_its_momentum():
-    first, second = replica_with([0.0]), replica_with([1.0])
-    corrected(first, [1.0])
-    second.load_state(first.wait_state(1.0))
-    corrected(second, [3.0])
-    assert x_of(second) == [4.0]
-
-
-def test_what_is_not_known_of_all_elements_is_not_resumed_from():
-    first, second = replica_with([0.0, 0.0], fragments=2), replica_with([0.0, 0.0])
-    fragment = first.next_fragment(2)
-    first.correct(
-        fragment, first.snapshot(fragment), AllReduceResult(torch.ones(1, dtype=torch.float64)), 0.5
-    )
-    state = first.wait_state(1.0)
-    assert all(map(math.isnan, state["latest_mean"].tolist()))
-    second.load_state(state)
-    corrected(second, [3.0, 3.0])
-    assert x_of(second) == [3.0, 3.0]
-
-
 def test_only_with_momentum_does_a_replica_keep_the_mean():
     assert registry.find("lasgd", {"outer_momentum": 0.9}).keeps_mean
     assert not registry.find("lasgd").keeps_mean
-    assert "latest_mean" not in Replica(Point([0.0]), RankCounters(1)).wait_state(1.0)
+    assert Replica(Point([0.0]), RankCounters(1)).latest_mean is None
 
 
 @pytest.mark.parametrize("beta", [-0.1, 1.0, 2.0])
@@ -195,7 +172,5 @@ def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_
                     replica.correct(fragment, sent, AllReduceResult(means[part].clone()), 0.5)
                 replica.merge()
         assert x_of(sharing) == x_of(alone)
-        assert torch.equal(
-            sharing.wait_state(1.0)["latest_mean"], alone.wait_state(1.0)["latest_mean"]
-        )
+        assert torch.equal(sharing.latest_mean.view(), alone.latest_mean.view())
     assert any(abs(value) > 0.1 for value in x_of(alone))

@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.run_folder.records import read_run
 from scripted_network import ScriptedNetwork
 
@@ -126,9 +125,3 @@ def test_a_run_that_was_killed_after_its_final_checkpoint_finishes_without_anoth
     for each in raise_any(launch(tmp_path, 2, ranks=2)):
         assert not each["seen"] and torch.equal(each["last"], before[0]["last"])
     assert read_run(tmp_path).status == "finished" and (tmp_path / "model.safetensors").exists()
-
-
-def test_the_evaluations_of_an_extended_run_are_those_of_the_larger_budget():
-    state = SharedRunState(1, samples=2000, evaluations=10)
-    state.resume(50, samples=1000, checkpoint=10, evaluation=9)
-    assert state.evaluation == 5

@@ -51,9 +51,8 @@ def test_rounds_that_are_always_long_leave_no_backlog():
     assert Rank(steps_per_round=100).train(200) == 0
 
 
-def test_the_earlier_steps_of_a_resumed_or_returning_rank_are_no_backlog():
+def test_the_earlier_steps_of_a_returning_rank_are_no_backlog():
     rank = Rank()
-    rank.counters.resume(local_steps=1000, samples=1000, checkpoint=1)
     assert rank.train(5) == 0
     assert rank.train(95) == 100
     rank.recent.update({1: 0})

@@ -369,22 +369,6 @@ def test_a_merge_finds_the_lock_taken_and_applies_at_the_next_boundary_instead()
     assert ranks.tallies[0].staleness.max_steps == 2
 
 
-def test_the_residual_survives_saving_and_loading():
-    ranks = Ranks([Point([0.0] * 4), Point([2.0] * 4)], fragments=2)
-    ranks.round()  # a correction that is not applied yet
-    saved = ranks.replicas[0].wait_state(1.0)
-    assert saved["residual"].tolist() == [1.0, 1.0, 0.0, 0.0]
-    again = Ranks([Point(vector(m)) for m in ranks.models], fragments=2)
-    for old, new in zip(ranks.replicas, again.replicas, strict=True):
-        new.load_state(old.wait_state(1.0))
-    assert torch.equal(again.sum_of_z(), ranks.sum_of_z())
-    again.cycle()
-    again.boundary()
-    assert [vector(m).tolist() for m in again.models] == [[1.0] * 4] * 2
-    with pytest.raises(ConfigurationError, match="4 elements"):
-        Replica(Point([0.0] * 5), RankCounters(1)).load_state(saved)
-
-
 @pytest.mark.parametrize("fragments", [1, 4])
 def test_no_round_allocates_after_the_first_cycle(fragments):
     torch.manual_seed(0)

@@ -80,7 +80,6 @@ class Rank:
         self.replica.hand_over_all()
         run_state = SharedRunState(1, 100, wire=wire)
         self.averager = CompressingAverager(LoopbackGroup(), self.replica, run_state)
-        self.states = []
 
     @torch.no_grad()
     def step(self) -> None:
@@ -92,8 +91,6 @@ class Rank:
         self.replica.merge()
         self.replica.hand_over()
         self.detector.accept()
-        if self.random.random() < 0.2:
-            self.states.append(self.replica.wait_state(1.0))
 
     def maybe_step(self) -> None:
         if self.random.random() < 0.6:
@@ -134,11 +131,10 @@ def lazy_device(monkeypatch):
 
 
 def train(rank: Rank) -> list[torch.Tensor]:
-    """Returns the final weights and the tensors of all checkpoints."""
+    """Returns the final weights."""
     for index in range(18):
         rank.round(fragments=3 if index < 12 else 2)
-    saved = [state[name] for state in rank.states for name in ("residual", "latest_mean")]
-    return [rank.finish(), *saved]
+    return [rank.finish()]
 
 
 def assert_same(results: list[torch.Tensor], expected: list[torch.Tensor]) -> None:

@@ -104,64 +104,38 @@ def test_ranks_that_do_not_know_their_step_time_yet_do_not_count():
     st.integers(0, 4),
 )
 def test_all_ranks_see_every_milestone_and_the_end_in_the_same_round(rounds, marks):
-    ranks = run_states(3, samples=100, evaluations=marks, checkpoints=marks)
+    ranks = run_states(3, samples=100, evaluations=marks)
     tallies = [counters(), counters(), counters()]
     for steps in rounds:
         for one, more in zip(tallies, steps, strict=True):
             one.samples += more
         agree(ranks, tallies)
-        assert (
-            len(
-                {(p.end, p.checkpoint, p.evaluation, p.samples, p.round, p.progress) for p in ranks}
-            )
-            == 1
-        )
+        assert len({(p.end, p.evaluation, p.samples, p.round, p.progress) for p in ranks}) == 1
         total = sum(t.samples for t in tallies)
         assert (ranks[0].end is EndReason.SAMPLES) == (total >= 100)
         assert ranks[0].progress == min(1.0, total / 100)
 
 
 def test_milestones_divide_the_budget_and_the_last_is_the_end_itself():
-    (run_state,) = run_states(1, samples=100, evaluations=4, checkpoints=2)
+    (run_state,) = run_states(1, samples=100, evaluations=4)
     seen = []
     for samples in (0, 24, 25, 49, 50, 75, 99, 100):
         agree([run_state], [counters(samples)])
-        seen.append((run_state.evaluation, run_state.checkpoint))
-    assert seen == [(0, 0), (0, 0), (1, 0), (1, 0), (2, 1), (3, 1), (3, 1), (3, 1)]
+        seen.append(run_state.evaluation)
+    assert seen == [0, 0, 1, 1, 2, 3, 3, 3]
 
 
 def test_without_milestones_none_is_ever_reached():
     (run_state,) = run_states(1, samples=10)
     agree([run_state], [counters(10)])
-    assert (run_state.evaluation, run_state.checkpoint, run_state.end) == (0, 0, EndReason.SAMPLES)
+    assert (run_state.evaluation, run_state.end) == (0, EndReason.SAMPLES)
 
 
-def test_a_checkpoint_is_durable_when_the_last_rank_has_it():
-    ranks = run_states(2)
-    agree(ranks, [counters(saved_checkpoint=3), counters(saved_checkpoint=2)])
-    assert ranks[0].milestones.durable_checkpoint == 2
-
-
-def test_one_rank_that_asks_to_stop_ends_all_with_one_more_checkpoint():
-    ranks = run_states(2, samples=100, checkpoints=10)
+def test_one_rank_that_asks_to_stop_ends_all():
+    ranks = run_states(2, samples=100)
     agree(ranks, [counters(25), counters(10)])
-    before = ranks[0].checkpoint
     agree(ranks, [counters(25), counters(10, wants_stop=True)])
     assert [p.end for p in ranks] == [EndReason.STOP] * 2
-    assert [p.checkpoint for p in ranks] == [before + 1] * 2
-
-
-def test_the_checkpoint_of_an_early_end_does_not_swallow_the_next_regular_one_after_a_resume():
-    (run_state,) = run_states(1, samples=100, checkpoints=10)
-    agree([run_state], [counters(35)])
-    agree([run_state], [counters(36, wants_stop=True)])
-    stopped_at = run_state.checkpoint
-    (again,) = run_states(1, samples=100, checkpoints=10)
-    again.resume(round_=run_state.round, samples=36, checkpoint=stopped_at, evaluation=0)
-    agree([again], [counters(39)])
-    assert again.checkpoint == stopped_at
-    agree([again], [counters(40)])
-    assert again.checkpoint == stopped_at + 1
 
 
 def test_the_run_continues_while_one_rank_has_not_left():
@@ -176,7 +150,7 @@ def test_the_end_once_agreed_stays():
     (run_state,) = run_states(1, samples=5)
     agree([run_state], [counters(5)])
     agree([run_state], [counters(5, wants_stop=True, has_left=True)])
-    assert (run_state.end, run_state.checkpoint) == (EndReason.SAMPLES, 0)
+    assert run_state.end is EndReason.SAMPLES
 
 
 def test_no_weight_at_all_is_divergence():
@@ -202,24 +176,20 @@ def test_a_failed_round_changes_nothing():
     assert pickle.dumps(run_state) == before
 
 
-@pytest.mark.parametrize("name", ["end", "checkpoint", "flush_cycles"])
+@pytest.mark.parametrize("name", ["end", "flush_cycles"])
 def test_assigning_an_attribute_of_a_part_to_the_run_state_fails(name):
     (run_state,) = run_states(1)
     with pytest.raises(AttributeError):
         setattr(run_state, name, 1)
 
 
-def test_resume_resumes_from_the_agreement_of_the_checkpoint():
-    (run_state,) = run_states(1, samples=100, checkpoints=10)
-    run_state.resume(round_=7, samples=40, checkpoint=4, evaluation=2)
-    assert (
-        run_state.round,
-        run_state.progress,
-        run_state.checkpoint,
-        run_state.milestones.durable_checkpoint,
-    ) == (7, 0.4, 4, 4)
-    agree([run_state], [counters(41, saved_checkpoint=4)])
-    assert (run_state.round, run_state.checkpoint, run_state.evaluation) == (8, 4, 2)
+def test_the_samples_of_a_checkpoint_stay_counted_also_for_a_rank_that_joins():
+    run_state, joined = run_states(2, samples=100)
+    run_state.resume(round_=7, samples=40, elapsed_s=0.0)
+    assert (run_state.round, run_state.progress) == (7, 0.4)
+    joined.load_state_dict(run_state.state_dict())
+    agree([run_state, joined], [counters(1), counters(2)])
+    assert [(each.round, each.samples) for each in (run_state, joined)] == [(8, 43)] * 2
 
 
 def test_the_header_is_zero_but_for_the_own_row():
@@ -439,39 +409,6 @@ def test_a_budget_in_seconds_is_used_up_by_the_rank_that_has_come_furthest():
     assert run_state.end is EndReason.SAMPLES
 
 
-def test_checkpoints_are_due_by_time_too_and_at_first_sooner():
-    ranks, due = [SharedRunState(2, samples=10**6, checkpoint_every_s=100.0) for _ in range(2)], []
-    for second in range(1, 500):
-        before = ranks[0].checkpoint
-        for run_state in ranks:
-            run_state.agree(spent([float(second), second - 0.5]))
-        assert ranks[0].checkpoint == ranks[1].checkpoint
-        due += [second] * (ranks[0].checkpoint - before)
-    assert due == [15, 30, 60, 120, 220, 320, 420]
-
-
-def test_a_checkpoint_by_time_is_due_only_where_the_budget_has_brought_none_and_never_at_the_end():
-    run_state = SharedRunState(
-        1, samples=None, seconds=1000.0, checkpoints=10, checkpoint_every_s=150.0
-    )
-    due = []
-    for second in range(1, 1001):
-        before = run_state.checkpoint
-        run_state.agree(spent([float(second)]))
-        due += [second] * (run_state.checkpoint - before)
-    assert due == [15, 30, 60, *range(100, 1000, 100)]
-    assert run_state.end is EndReason.SAMPLES
-
-
-def test_a_resumed_run_has_its_next_checkpoint_by_time_after_the_same_interval():
-    run_state = SharedRunState(1, samples=10**6, checkpoint_every_s=100.0)
-    run_state.resume(round_=5, samples=5, checkpoint=7, evaluation=0, elapsed_s=1000.0)
-    run_state.agree(spent([1099.0]))
-    assert run_state.checkpoint == 7
-    run_state.agree(spent([1100.0]))
-    assert run_state.checkpoint == 8
-
-
 def test_a_round_comes_sooner_where_the_time_is_nearly_up():
     run_state = SharedRunState(1, samples=None, seconds=10.0, steps_per_round=100)
     outcome = spent([8.0])
@@ -494,7 +431,7 @@ def test_ranks_that_agree_on_nothing_end_by_their_own_clock():
 
 def test_a_resumed_run_continues_counting_its_seconds():
     counters = RankCounters(batch_size=1)
-    counters.resume(local_steps=3, samples=3, checkpoint=1, elapsed_s=7.0)
+    counters.continue_clock(7.0)
     counters.start_clock(100.0)
     counters.start_clock(101.0)  # after a wait: no new start
     counters.count_step(102.0)

@@ -138,25 +138,24 @@ def test_a_folder_is_free_again_for_the_same_script_when_its_run_has_failed(tmp_
 
 
 def test_a_resumed_run_keeps_the_evaluations_from_before_its_checkpoint(tmp_path):
-    out, state = tmp_path / "run", {}
+    out = tmp_path / "run"
     model = small_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with pytest.raises(KeyboardInterrupt), alone(model, optimizer, run=out) as averaging:
-        while not averaging.runtime.run_state.samples:
+
+    def train_and_log(averaging: lasgd.Averaging, top1: float) -> None:
+        samples = averaging.runtime.run_state.samples
+        while averaging.runtime.run_state.samples == samples:
             train_step(model, optimizer, 0)
-        averaging.log(top1=0.1)
-        state = averaging.state_dict()
-        # a round later than all that the checkpoint counts
-        while averaging.runtime.run_state.samples <= state["samples"]:
-            train_step(model, optimizer, 0)
-        averaging.log(top1=0.2)
-        raise KeyboardInterrupt
-    assert read_run(out).status == "interrupted"
+        averaging.log(top1=top1)
+
     with alone(model, optimizer, run=out) as averaging:
-        averaging.load_state_dict(state)
-        while averaging.runtime.run_state.samples <= state["samples"]:
-            train_step(model, optimizer, 0)
-        averaging.log(top1=0.3)
+        train_and_log(averaging, 0.1)
+        averaging.stop()
+    with pytest.raises(KeyboardInterrupt), alone(model, optimizer, run=out) as averaging:
+        train_and_log(averaging, 0.2)
+        raise KeyboardInterrupt  # which saves no checkpoint
+    with alone(model, optimizer, run=out) as averaging:
+        train_and_log(averaging, 0.3)
         averaging.stop()
     assert [line["top1"] for line in read_lines(out / "metrics.jsonl")] == [0.1, 0.3]
 

@@ -4,7 +4,6 @@ errors, state.
 
 from __future__ import annotations
 
-import math
 import sys
 import threading
 import time
@@ -22,10 +21,8 @@ from lasgd.library.common.errors import (
     PeerError,
 )
 from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.core.status_header import RankStatusField
-from lasgd.library.runtime.checkpoint_resharding import is_healthy
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from replica_digests import wait_identical
 from scripted_driver import Point, vector
@@ -373,12 +370,11 @@ def test_stop_ends_all_in_the_same_round_without_a_last_average():
             return (
                 averaging.runtime.run_state.end,
                 averaging.runtime.run_state.round,
-                averaging.checkpoint_due,
             )
 
     first, second = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
     assert first == second
-    assert first[0] is EndReason.STOP and first[2] == 1
+    assert first[0] is EndReason.STOP
 
 
 def test_waiting_for_the_end_counts_as_waiting_only_until_it_is_agreed(two):
@@ -481,66 +477,13 @@ def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(
     torch.testing.assert_close(models[0].x.detach(), expected, rtol=0, atol=1e-8)
 
 
-def with_mean(replica: Replica, latest: torch.Tensor) -> None:
-    replica.load_state(replica.wait_state(1.0) | {"latest_mean": latest})
-
-
-def test_a_resumed_rank_reckons_from_the_same_latest_mean_as_the_others():
-    def attached_pair(wire):
-        network = ScriptedNetwork(2, deliver_at_once=True)
-        models = [Point([0.0] * 300) for _ in range(2)]
-        made = wait_all(
-            [lambda r=r: attach(models[r], network.group(r), wire=wire) for r in range(2)]
-        )
-        return models, [averaging for averaging, _ in raise_any(made)]
-
-    _, before = attached_pair("int8")
-    # stored at different moments: of different rounds
-    latest = [torch.full((300,), 1.0 + rank) for rank in range(2)]
-    states = [before[rank].state_dict() | {"latest_mean": latest[rank]} for rank in range(2)]
-    _, after = attached_pair("int8")
-    raise_any(wait_all([lambda r=r: after[r].load_state_dict(states[r]) for r in range(2)]))
-    resumed = [averaging.state_dict()["latest_mean"].unique().tolist() for averaging in after]
-    for averaging in (*before, *after):
-        averaging.close("test over")
-    assert resumed == [[1.0], [1.0]]
-
-
-def test_a_resumed_rank_goes_on_with_the_momentum_of_rank_0s_mean():
-    def attached_pair():
-        network = ScriptedNetwork(2, deliver_at_once=True)
-        models = [Point([0.0, 0.0]) for _ in range(2)]
-        with_momentum = {"algorithm_settings": {"outer_momentum": 0.9}, "adapt_steps": False}
-        made = wait_all(
-            [lambda r=r: attach(models[r], network.group(r), **with_momentum) for r in range(2)]
-        )
-        return [averaging for averaging, _ in raise_any(made)]
-
-    before = attached_pair()
-    for rank, averaging in enumerate(before):
-        with_mean(averaging.runtime.replica, torch.tensor([1.0 + rank, 0.5]))
-    states = [averaging.state_dict() for averaging in before]
-    after = attached_pair()
-    unknown = after[1].state_dict()
-    assert all(math.isnan(value) for value in unknown["latest_mean"].tolist()), (
-        "nothing is known yet"
-    )
-    assert is_healthy({"averaging": unknown})
-    raise_any(wait_all([lambda r=r: after[r].load_state_dict(states[r]) for r in range(2)]))
-    resumed = [averaging.state_dict()["latest_mean"].tolist() for averaging in after]
-    for averaging in (*before, *after):
-        averaging.close("test over")
-    assert resumed == [[1.0, 0.5], [1.0, 0.5]]
-
-
 def test_momentum_of_quantized_averages_keeps_one_copy_of_the_mean_for_both():
     settings = {"algorithm_settings": {"outer_momentum": 0.8}}
     network = ScriptedNetwork(1, deliver_at_once=True)
     averaging, _ = attach(Point([1.0] * 300), network.group(0), wire="int8", **settings)
-    with_mean(averaging.runtime.replica, torch.full((300,), 7.0))
-    averaging.runtime.workers.averager.reference.fill_(9.0)
+    averaging.runtime.workers.averager._all_reduce.latest.fill_(9.0)
     averaging.close("test over")
-    assert averaging.runtime.replica.wait_state(1.0)["latest_mean"].tolist() == [9.0] * 300
+    assert averaging.runtime.replica.latest_mean.values.tolist() == [9.0] * 300
 
 
 @pytest.mark.parametrize(("rows", "of_mean"), [(1, 0.0), (MIN_FRAGMENTS, 0.8)])
@@ -564,21 +507,6 @@ def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_mome
         of_mean
     ] * 2
     for averaging in made:
-        averaging.close("test over")
-
-
-def test_a_rank_that_sat_out_when_it_was_stored_sits_out_when_it_goes_on():
-    before, _ = attach(Point([0.0, 0.0]), ScriptedNetwork(1, deliver_at_once=True).group(0))
-    before.runtime.replica.load_state(
-        before.runtime.replica.wait_state(1.0) | {"is_recovering": True}
-    )
-    state = before.state_dict()
-    assert not is_healthy({"averaging": state})
-    after, _ = attach(Point([0.0, 0.0]), ScriptedNetwork(1, deliver_at_once=True).group(0))
-    assert not after.runtime.replica.is_recovering
-    after.load_state_dict(state)
-    assert after.runtime.replica.is_recovering
-    for averaging in (before, after):
         averaging.close("test over")
 
 
@@ -796,50 +724,6 @@ def test_mean_weights_that_are_kept_stay_as_they_are_when_frozen_layers_are_trai
 
 
 # State
-
-
-def test_a_resumed_run_goes_on_with_the_same_residual_and_counts(two):
-    ranks = two((0.0, 4.0), checkpoints=10, samples=10**4)
-    ranks.begin()
-    for rank in range(2):
-        ranks.step(rank)
-    ranks.deliver()  # of snapshots from before that step; the next round's header knows it
-    ranks.network.wait_joined()
-    states = [a.state_dict() for a in ranks.averagings]
-    values = ranks.x()
-    assert [s["residual"].tolist() for s in states] == [[2.0], [-2.0]]
-    ranks.close()
-    _, models, attached = attach_points(
-        values, lr=0.0, checkpoints=10, samples=10**4, steps_per_round=1e-9
-    )
-    raise_any(wait_all([lambda r=r: attached[r][0].load_state_dict(states[r]) for r in range(2)]))
-    for (averaging, _), state in zip(attached, states, strict=True):
-        assert averaging.runtime.counters.local_steps == averaging.runtime.counters.samples == 1
-        assert (averaging.runtime.run_state.round, averaging.runtime.run_state.samples) == (1, 2)
-        again = averaging.state_dict()
-        assert torch.equal(again.pop("residual"), state["residual"])
-        assert again == {k: v for k, v in state.items() if k != "residual"} | {"agreed_samples": 2}
-
-    ended = raise_any(
-        wait_all([lambda r=r: train_to_the_end(r, models, attached, early=True) for r in range(2)])
-    )
-    assert [m.x.item() for m in models] == [2.0, 2.0]
-    assert ended[0].runtime.counters.local_steps == 4
-
-
-def test_state_of_another_run_is_refused_with_what_differs():
-    model = small_model()
-    averaging, optimizer = attach(model, ScriptedNetwork(1, deliver_at_once=True).group(0))
-    state = averaging.state_dict()
-    for key, value in (("world_size", 3), ("rank", 1), ("layout", "0"), ("version", 99)):
-        with pytest.raises(ConfigurationError, match=f"its {key} is {value!r}"):
-            averaging.load_state_dict({**state, key: value})
-    with averaging:
-        averaging.load_state_dict(state)  # after the start, before the first step
-        train_step(model, optimizer, 0)
-        with pytest.raises(ConfigurationError, match="before the first local step"):
-            averaging.load_state_dict(state)
-        averaging.stop()
 
 
 def test_replicas_are_compared_by_digest_as_often_as_asked():

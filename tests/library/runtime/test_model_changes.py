@@ -4,7 +4,6 @@ local.
 
 from __future__ import annotations
 
-import copy
 import itertools
 import threading
 
@@ -171,28 +170,6 @@ def test_an_extension_keeps_the_pending_corrections():
     replica.merge()
     before[-HEAD:][:corrected] += 1
     torch.testing.assert_close(values(model), before)
-
-
-@also_on_devices()
-def test_a_checkpoint_from_after_unfreezing_resumes_in_a_script_that_starts_frozen():
-    models, saved = [with_frozen_body(seed) for seed in range(2)], {}
-
-    def first(rank, model, optimizer, averaging):
-        model[0].requires_grad_(True)
-        train_until(averaging, 20, model, optimizer)
-        model[0].weight.data.add_(1e-3 * rank)  # right after a merge, the replicas can be equal
-        saved[rank] = copy.deepcopy(model.state_dict()), averaging.state_dict() | {"checkpoint": 1}
-
-    def resumed(rank, model, optimizer, averaging):
-        model.load_state_dict(saved[rank][0])
-        averaging.load_state_dict(saved[rank][1])
-        train_until(averaging, averaging.runtime.run_state.round + 10, model, optimizer)
-
-    run_two(models, adamw, first)
-    models = [with_frozen_body(seed) for seed in range(2)]
-    run_two(models, adamw, resumed)
-    assert not torch.equal(saved[0][0]["0.weight"], saved[1][0]["0.weight"])
-    assert torch.equal(values(models[0]), values(models[1]))
 
 
 @pytest.mark.slow

@@ -6,11 +6,9 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 import tempfile
 import zlib
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -20,9 +18,7 @@ import torch
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
 from lasgd.launcher.instrumentation import differences, protocol
-from lasgd.library.checkpoint import selection, transfer
-from lasgd.library.checkpoint.storage import ShardFile
-from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.checkpoint import transfer
 from lasgd.library.common.protocol import decode, encode
 from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.rendezvous.group import RankGroup
@@ -38,9 +34,8 @@ from lasgd.library.runtime.membership.broadcast import (
     wait_resized,
 )
 from lasgd.library.runtime.membership.initial_sync import compare_details
-from lasgd.library.runtime.state_dict import wait_loaded_states
 
-FREE_DISK_BYTES = 2**16
+FREE_BYTES = 2**16
 
 
 class _ScriptedTransport:
@@ -57,7 +52,7 @@ class _ScriptedTransport:
         return [value, content]
 
     def wait_all_to_all(self, header: Any, sent: Any, received: Any, timeout_s: float) -> None:
-        assert sum(row.nbytes for row in received) <= FREE_DISK_BYTES
+        assert sum(row.nbytes for row in received) <= FREE_BYTES
 
     def links(self) -> dict[int, Any]:
         return {}
@@ -157,89 +152,22 @@ def checkpoint_files() -> Process:
 
     def process(data: bytes) -> None:
         try:
-            path = transfer.wait_newest(group_of(data), None, scratch, 0.0)
-            assert path is None or path.resolve().is_relative_to(scratch)
-            assert path is None or path.stat().st_size <= FREE_DISK_BYTES
+            transfer.wait_newest(group_of(data), Path(folder), (), 0.0, assert_printable)
         finally:
-            for folder in scratch.iterdir():
-                shutil.rmtree(folder)
+            for path in Path(folder).iterdir():
+                assert path.name.startswith(".received-") and path.stat().st_size <= FREE_BYTES
+                path.unlink()
 
     with (
-        tempfile.TemporaryDirectory() as root,
-        mock.patch.object(shutil, "disk_usage", lambda path: SimpleNamespace(free=FREE_DISK_BYTES)),
+        tempfile.TemporaryDirectory() as folder,
+        mock.patch.object(transfer, "available_bytes", lambda: FREE_BYTES),
     ):
-        scratch = Path(root).resolve()
         yield process
 
 
 def checkpoint_file_seeds() -> list[bytes]:
     pieces = b"\0" + digest(b"abc") + digest(b"de")
-    return [sequence(100, ["summary", True], [3, 2], pieces, b"\0")]
-
-
-@contextlib.contextmanager
-def checkpoint_selection() -> Process:
-    """The messages are the other rank's list of checkpoints, and its verdict on each candidate."""
-    runtime = SimpleNamespace(
-        config=SimpleNamespace(start_timeout_s=0.0),
-        replica=SimpleNamespace(layout=SimpleNamespace(names=lambda model: ())),
-        algorithm=SimpleNamespace(name="sgp", shares_run_state=False),
-    )
-    folder = Path("checkpoints")  # which is never accessed
-
-    def load_shard(path: Path) -> dict[str, Any]:
-        if path != ShardFile(1, 2, 0).path(folder):
-            raise ConfigurationError("there is no such file")
-        return {"averaging": {}}
-
-    def process(data: bytes) -> None:
-        selector = selection.CheckpointSelector(
-            folder, folder, group_of(data), runtime, {"model": None}
-        )
-        selector.wait_selected()
-        assert_printable("".join(selector.warnings))
-
-    with mock.patch.multiple(
-        selection,
-        list_shards=lambda folder: [ShardFile(1, 2, 0, "attempt", 100)],
-        load_shard=load_shard,
-        is_healthy=lambda *_: True,
-        wait_newest=lambda *_: None,
-    ):
-        yield process
-
-
-def checkpoint_selection_seeds() -> list[bytes]:
-    files = [ShardFile(1, 2, 1, "attempt", 100), ShardFile(2, 2, 1, problem="truncated")]
-    return [sequence(files, [False, True, ["truncated"]], [True, True, []])]
-
-
-SCALARS = {
-    "rank": 0,
-    "local_steps": 5,
-    "samples": 20,
-    "agreed_samples": 40,
-    "elapsed_s": 1.5,
-    "round": 4,
-}
-SCALARS |= {"checkpoint": 1, "evaluation": 0, "epochs_done": 0, "is_within_epoch": True}
-POSITION = {"size": 100, "seed": 7, "trained": [[0, 20]]}
-
-
-@contextlib.contextmanager
-def gathered_values() -> Process:
-    """The messages are the resumed states of the other ranks."""
-
-    def process(data: bytes) -> None:
-        wait_loaded_states(group_of(data), "", SCALARS, POSITION, 0.0)
-
-    yield process
-
-
-def gathered_value_seeds() -> list[bytes]:
-    return [
-        sequence(["", SCALARS | {"rank": 1}, POSITION]),
-    ]
+    return [sequence([[100, 7], ["a problem"]], [3, 2], pieces, b"\0")]
 
 
 @contextlib.contextmanager
@@ -303,7 +231,5 @@ TARGETS = [
     Target("buffer_shapes", buffer_shapes, buffer_shape_seeds),
     Target("scales", scales, scale_seeds),
     Target("checkpoint_files", checkpoint_files, checkpoint_file_seeds),
-    Target("checkpoint_selection", checkpoint_selection, checkpoint_selection_seeds),
-    Target("gathered_values", gathered_values, gathered_value_seeds),
     Target("rank_reports", rank_reports, rank_report_seeds),
 ]

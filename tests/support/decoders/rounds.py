@@ -50,9 +50,7 @@ def few_windows() -> Any:
 
 
 def new_run_state(has_schedule: bool) -> SharedRunState:
-    run_state = SharedRunState(
-        2, 10_000, fragments="auto", checkpoints=4, wire="auto", model_size=(10**6, 4)
-    )
+    run_state = SharedRunState(2, 10_000, fragments="auto", wire="auto", model_size=(10**6, 4))
     if has_schedule:
         schedule = SampleSchedule(DATASET, (100, 1), 10_000, {0: (4, 1.0), 1: (4, 1.0)})
         run_state.share_dataset(schedule)

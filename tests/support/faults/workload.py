@@ -21,8 +21,7 @@ import numpy as np
 import torch
 
 import lasgd
-from lasgd.library.checkpoint.storage import list_shards, load_shard
-from lasgd.library.runtime.checkpoint_resharding import is_healthy
+from lasgd.library.checkpoint.storage import read_newest
 from simulated_device import current_device, on_host
 
 MAX_PROCESSES = 32
@@ -140,7 +139,8 @@ def train(
         fragments=workload.fragments,
         steps_per_round=workload.steps_per_round,
         transport=workload.transport,
-        checkpoints=4 if workload.saves else 0,
+        checkpoints=4,
+        checkpoint_every_s=0.0,
     )
     budget = {"samples": workload.samples, "seconds": workload.seconds, "batch_size": BATCH_SIZE}
     try:
@@ -249,8 +249,5 @@ def _take_steps(
 
 def checkpoint_samples(folder: Path) -> int:
     """Returns the samples of the newest usable checkpoint in a run folder, or 0."""
-    checkpoints = folder / "checkpoints"
-    for file in sorted(list_shards(checkpoints), key=lambda file: file.samples, reverse=True):
-        if not file.problem and is_healthy(load_shard(file.path(checkpoints))):
-            return file.samples
-    return 0
+    checkpoint, _ = read_newest(folder / "checkpoints")
+    return 0 if checkpoint is None else checkpoint.contents.samples

@@ -63,7 +63,7 @@ def _mixing_steps(
     weights = topology.mixing_weights(settings.topology, rank, run_state.world_size)
     neighbours = [j for j in weights if j != rank]
     (fragment,) = replica.fragments
-    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
+    # Weights may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     sent = yield from _send_snapshot(replica, neighbours)
     while True:

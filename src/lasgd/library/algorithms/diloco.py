@@ -51,7 +51,7 @@ class AlgorithmSettings:
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking all-reduce and an outer step."""
     (fragment,) = replica.fragments
-    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
+    # Weights may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     if run_state.round:
         # The run is resumed from replicas that may differ, but theta must be equal on all ranks.

@@ -58,7 +58,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     """Runs a worker: takes local steps, then fetches the center and moves towards it."""
     (fragment,) = replica.fragments
     alpha = settings.alpha(run_state.world_size)
-    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
+    # Weights may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     if replica.counters.rank == SERVER:
         # The server's first message initializes the center.

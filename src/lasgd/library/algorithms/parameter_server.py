@@ -53,7 +53,7 @@ class AlgorithmSettings:
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
     """Runs a worker: takes local steps, pushes its update and waits for the server's model."""
     (fragment,) = replica.fragments
-    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
+    # Weights may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     server_model = replica.snapshot(fragment).values.clone()
     version = 0  # how many updates the server had received when it sent `server_model`

@@ -78,7 +78,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     """Alternates local steps with a blocking all-gather of compressed updates and an outer step."""
     (fragment,) = replica.fragments
     ranks = range(run_state.world_size)
-    # A checkpoint may be loaded until the first gradient, so the model is read only after it.
+    # Weights may be loaded until the first gradient, so the model is read only after it.
     yield ComputeGradient()
     if run_state.round:
         # The run is resumed from replicas that may differ, but theta must be equal on all ranks.

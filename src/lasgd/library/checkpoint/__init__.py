@@ -1,11 +1,13 @@
-"""Saves checkpoints in the background and resumes training from them, with any number of ranks.
+"""Saves the checkpoints of `attach(run=...)`, and resumes from them with any number of ranks.
 
-A checkpoint consists of one file, a shard, per rank, or of a single shard in an elastic run. Read
-the modules in this order:
+A checkpoint is one safetensors file with the leader's model and optimizers, the objects that the
+script has registered, and the progress of the run. A resumed run starts like a new one, except that
+all ranks begin with that state (docs/design/0075-one-checkpoint.md). ../run_files.py calls these
+modules:
 
-1. `checkpointer` is the public class, and `automatic` calls it for `attach(run=...)`.
-2. `saving` collects a shard when core/milestones.py has made one due, and `storage` writes it.
-3. `restoring` loads a shard into the script's objects. `selection` finds the checkpoint that all
-   ranks can use, and `transfer` sends it to the ranks that lack it.
-4. `stateful` adapts the script's objects, and `node_state` gathers the state of a multi-GPU node.
+    encoding.py       splits state dicts into tensors and JSON
+    storage.py        writes, reads and deletes the files
+    transfer.py       finds the newest checkpoint of all ranks, and sends it to those that lack it
+    script_state.py   the objects in a checkpoint, and how each kind is restored
+    saving.py         decides when a checkpoint is due, and writes it in the background
 """

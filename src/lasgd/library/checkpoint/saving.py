@@ -1,256 +1,181 @@
-"""Takes a rank's state when a checkpoint is due, and writes it in a background thread.
+"""Takes the leader's state when a checkpoint is due, and writes it in a background thread.
 
-An old checkpoint is deleted only when a newer one is complete, without any collective:
- 1. The ranks agree on the number of the checkpoint that is due, in the header of a round.
- 2. Each rank takes its state after its next step, and queues it for the writer thread. Copies from
-    a GPU are only enqueued, and that thread waits for them.
- 3. That thread writes the shard, and remembers its number if it is free of NaN and Inf.
- 4. Each rank sends that number in later rounds. The minimum is the `durable_checkpoint`.
- 5. After its next write, each rank deletes its shards of older checkpoints than that.
+Nothing here communicates with other members. Hosts that do not share the run folder each have a
+leader of their own, and a resumed run takes the newest of their checkpoints.
 """
 
 from __future__ import annotations
 
-import sys
-import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+import math
+import threading
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
-from lasgd.library.checkpoint.node_state import StateExchange
-from lasgd.library.checkpoint.stateful import dense_tensors, plain_state
-from lasgd.library.checkpoint.storage import Shard, ShardStorage
+from torch import Tensor
+
+from lasgd.library.checkpoint.script_state import ScriptState
+from lasgd.library.checkpoint.storage import Contents, write_checkpoint
 from lasgd.library.common.devices import HostCopies
-from lasgd.library.common.errors import LasgdError
-from lasgd.library.core.run_state import EndReason
-from lasgd.library.run_folder.file_utils import BackgroundWriter
-from lasgd.library.runtime.checkpoint_resharding import is_healthy
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.end_plan import EndReason
+from lasgd.library.runtime.lifecycle.component import RuntimeComponent
+from lasgd.library.runtime.nodes.node_weights import unsharded
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
-FINAL_QUEUE_TIMEOUT_S = 60.0
-"""How long the last checkpoint of a run waits for a free slot in the write queue."""
+FIRST_CHECKPOINT_S = 15.0
+"""The seconds until the first time-based checkpoint. The interval then doubles up to
+`checkpoint_every_s`."""
 
-CLOSE_TIMEOUT_S = 600.0
-"""How long `close` waits for queued checkpoints to reach the disk."""
-
-MAX_COPIED_BYTES = 128 * 2**20
-"""A larger state is saved without the averaging buffers. If it is in CPU memory, it is also written
-to the page cache instead of being copied first."""
+WRITE_TIMEOUT_S = 600.0
+"""How long the end of a run waits for a checkpoint to reach the disk."""
 
 
-@dataclass
-class RunOrigin:
-    """How this rank's run has begun. The restorer fills it in, and the saver reads it."""
+class CheckpointSaver(RuntimeComponent):
+    """Saves checkpoints between the iterations of the training loop, and at its end.
 
-    initial_lrs: list[str]
-    """The learning rates with which the run began, before it was first resumed."""
-    attempt: str = "new"
-    """Distinguishes the shards of this launch from those of another one with the same numbers."""
-    samples_on_disk: int = 0
-    """The samples of this rank's checkpoint, if it is ahead of the run that the rank has joined."""
-
-    def begin_attempt(self, attempt: str) -> None:
-        """Sets the random ID of this launch."""
-        self.attempt = attempt
-
-    def record_resumed(self, initial_lrs: list[str]) -> None:
-        """Records that the run continues one that began with these learning rates."""
-        self.initial_lrs = initial_lrs
-
-    def protect_checkpoint(self, samples: int) -> None:
-        """Keeps this rank's checkpoint of `samples` until the run has caught up with it."""
-        self.samples_on_disk = samples
-
-
-def run_budget(runtime: RankRuntime) -> list[float | None]:
-    """Returns the run's budget in samples and in seconds, as a checkpoint stores it."""
-    return [runtime.run_state.budget.samples, runtime.run_state.budget.seconds]
-
-
-class CheckpointSaver:
-    """Saves the shards of one rank. Only the training thread calls its methods."""
+    The ranks of a node see the same progress, so they gather a sharded state at the same step.
+    """
 
     def __init__(
         self,
         folder: Path,
         runtime: RankRuntime,
-        objects: Mapping[str, Any],
-        exchange: StateExchange,
-        origin: RunOrigin,
-        is_leader: Callable[[], bool],
+        state: ScriptState,
+        leads_folder: Callable[[], bool],
         warn: Callable[[str], None],
     ):
-        """Starts the writer thread. Objects that are added to `objects` later are saved too."""
+        """`warn` learns of each checkpoint that is not saved, on any thread."""
         self._folder = folder
         self._runtime = runtime
-        self._group = runtime.group
-        self._objects = objects
-        self._exchange = exchange
-        self._origin = origin
-        self._is_leader = is_leader
+        self._progress = runtime.loop_state
+        self._config = runtime.config
+        self._state = state
+        self._leads_folder = leads_folder
         self._warn = warn
-        self._writer = BackgroundWriter(warn)
-        self._averaged = runtime.replica.layout.names(objects["model"])
-        self._last_trigger = self._trigger()
-        # The writer thread sets this, and the training thread copies it to the rank's counters.
-        self._last_saved = runtime.counters.saved_checkpoint
+        self._writer: threading.Thread | None = None
+        self._has_saved_last = False
+        self._schedule_next()
+        runtime.loop.on_iteration(self._after_iteration)
+        # A stopped run saves before the interrupted epoch counts as complete, and resumes in it.
+        runtime.loop.on_last_batch(self._save_if_due)
 
-    def resume_from(self, number: int) -> None:
-        """Continues after all ranks have loaded checkpoint `number`."""
-        runtime = self._runtime
-        self._last_saved = number
-        # The run continues with the highest number on any disk, but that checkpoint may be
-        # unusable. The loaded one must be kept until all ranks have saved a newer one.
-        runtime.run_state.milestones.set_durable_checkpoint(self._last_saved)
-        runtime.counters.record_checkpoint(self._last_saved)
-        self._last_trigger = self._trigger()
+    def wait_finalized(self) -> None:
+        """Saves a stopped run, or the final average, from which a larger budget continues."""
+        if self._progress.end is not EndReason.STOP:  # it may have saved as it tried to leave
+            self._has_saved_last = False
+        self._save_last()
+        self._wait_written()
 
-    def save_if_due(self) -> None:
-        """Implements `Checkpointer.save_if_due`."""
-        runtime = self._runtime
-        runtime.counters.record_checkpoint(self._last_saved)  # for the header of the next round
-        has_departed = runtime.run_state.end is EndReason.DEPARTED
-        trigger = self._trigger()
-        if trigger == self._last_trigger:
+    def wait_closed(self, timeout_s: float) -> None:
+        """Saves the state of a rank that has left, because it may be the last one of the run."""
+        # Any other close may follow an exception in the middle of a step. A node has saved when
+        # its ranks agreed to leave.
+        if self._progress.end is EndReason.DEPARTED and self._runtime.role.is_alone:
+            self._save_last()
+        self._wait_written()
+
+    def _after_iteration(self) -> None:
+        self._state.step_done()
+        self._save_if_due()
+
+    def _save_if_due(self) -> None:
+        progress = self._progress
+        if progress.end is EndReason.STOP or self._runtime.counters.is_leaving:
+            self._save_last()
             return
-        if has_departed and not runtime.role.is_alone:
-            return  # a node has saved when its ranks agreed to leave
-        is_only_shard = self._group.is_elastic and runtime.role.is_alone
-        if is_only_shard and not runtime.replica.is_healthy:
-            # No run could resume from it, and it might replace a usable file of the same number.
-            # The checkpoint remains due until the rank has recovered.
+        is_due = self._intervals() > self._saved_intervals or progress.elapsed_s >= self._due_s
+        # A checkpoint that cannot be taken now stays due.
+        if is_due and progress.end is None and self._try_saving():
+            self._schedule_next()
+
+    def _intervals(self) -> int:
+        progress = self._progress
+        intervals = self._config.checkpoints
+        return progress.budget.completed_intervals(progress.samples, progress.elapsed_s, intervals)
+
+    def _schedule_next(self) -> None:
+        self._saved_intervals = self._intervals()
+        self._due_s = math.inf
+        if every_s := self._config.checkpoint_every_s:
+            elapsed_s = self._progress.elapsed_s
+            self._due_s = elapsed_s + min(every_s, max(FIRST_CHECKPOINT_S, elapsed_s))
+
+    def _save_last(self) -> None:
+        if self._has_saved_last:
             return
-        self._last_trigger = trigger
-        number, _ = trigger
-        self._save(number, is_final=False)
+        self._has_saved_last = True
+        self._wait_written()
+        if not self._try_saving():
+            self._warn("the last checkpoint was not saved: this rank is recovering or writing")
 
-    def save_final(self) -> None:
-        """Implements `Checkpointer.save_final`."""
-        run_state = self._runtime.run_state
-        if run_state.has_final_average:
-            self._save(self._runtime.loop_state.checkpoint + 1, is_final=True)
-
-    def close(self) -> None:
-        """Waits until all queued checkpoints are on disk, and stops the writer thread."""
-        if not self._writer.wait_written(CLOSE_TIMEOUT_S):
-            self._warn(f"a checkpoint was not written within {CLOSE_TIMEOUT_S:g} s")
-
-    def _trigger(self) -> tuple[int, bool]:
-        """Returns a value that changes when a checkpoint is due."""
-        # A leaving rank saves too, because it may be the last one of the run.
-        return self._runtime.loop_state.checkpoint, self._runtime.counters.is_leaving
-
-    def _save(self, number: int, is_final: bool) -> None:
+    def _try_saving(self) -> bool:
+        """Starts writing if this rank leads its folder. Returns False if it cannot do so now."""
         runtime = self._runtime
-        # This is collective on a node, so it precedes everything that only the leader knows.
-        collected = self._exchange.wait_collected(self._objects)
+        is_writing = self._writer is not None and self._writer.is_alive()
+        is_ready = runtime.replica.is_healthy and not is_writing
+        own_decision = [self._leads_folder(), is_ready]
+        leads_folder, is_ready = runtime.role.wait_first("a checkpoint", own_decision)
+        if not leads_folder:
+            return True
+        if is_ready:
+            try:
+                self._start_writing()
+            except ConfigurationError as error:  # which must not end the training
+                self._warn(f"a checkpoint was not saved: {error}")
+        return is_ready
+
+    def _start_writing(self) -> None:
+        """Copies the state to the host, without waiting for a GPU, and starts the writer thread."""
+        runtime = self._runtime
+        state = self._state
+        copies = HostCopies()
+        tensors: dict[str, Tensor] = {}
+
+        def add_tensor(name: str, tensor: Tensor) -> None:
+            whole = unsharded(tensor)  # which the followers of a node must call too
+            if name in tensors:
+                raise ConfigurationError(f"two tensors would have the name {name}")
+            tensors[name] = copies.add(whole) if runtime.role.is_member else tensor
+
+        states = state.encode(add_tensor)
         if not runtime.role.is_member:
             return
-        storage = self._storage()
-        if storage is None:
-            # Otherwise this rank would keep the one that writes from deleting old checkpoints.
-            self._last_saved = number
+        samples, position = runtime.loop.position()
+        contents = Contents(
+            samples=samples,
+            elapsed_s=self._progress.elapsed_s,
+            round=self._progress.round,
+            position=position,
+            budget=state.budget,
+            initial_lrs=state.initial_lrs,
+            shapes=state.shapes,
+            states=states,
+        )
+        # Other tensors, such as an attention mask, may hold infinity on purpose.
+        layout = runtime.replica.layout
+        averaged = {f"model/{key}" for key in layout.names(runtime.role.whole)}
+        trained = [name for name in tensors if name in averaged or name.startswith("optimizer")]
+
+        def write() -> None:
+            try:
+                copies.wait()
+                _check_finite({name: tensors[name] for name in trained})
+                write_checkpoint(self._folder, contents, tensors)
+            except Exception as error:  # a full disk raises many types, and none may end training
+                self._warn(f"a checkpoint was not saved, and the earlier ones are kept: {error}")
+
+        self._writer = threading.Thread(target=write, name="lasgd-checkpoint", daemon=True)
+        self._writer.start()
+
+    def _wait_written(self) -> None:
+        if self._writer is None:
             return
+        self._writer.join(WRITE_TIMEOUT_S)
+        if self._writer.is_alive():
+            self._warn(f"a checkpoint was not written within {WRITE_TIMEOUT_S:g} s")
 
-        # Training never waits for the queue, but the last checkpoint has no successor.
-        timeout_s = FINAL_QUEUE_TIMEOUT_S if runtime.finished else 0.0
-        try:
-            # Taking the state is expensive, so a full queue is detected before that.
-            if timeout_s or not self._writer.is_full:
-                write = self._prepare_write(storage, number, collected, is_final)
-                if self._writer.wait_submit(write, timeout_s):
-                    return
-            self._warn(f"checkpoint {number} was skipped: the disk is still busy with earlier ones")
-        except LasgdError as error:
-            self._warn(str(error))
 
-    def _storage(self) -> ShardStorage | None:
-        """Returns where this rank writes its shard, or None if it writes none."""
-        group = self._group
-        if not group.is_elastic:
-            return ShardStorage(self._folder, group.members.index(group.rank), group.world_size)
-        # A checkpoint with more training in it is kept until the run has caught up.
-        if self._is_leader() and self._runtime.run_state.samples >= self._origin.samples_on_disk:
-            return ShardStorage(self._folder, index=0, num_shards=1)
-        return None
-
-    def _prepare_write(
-        self, storage: ShardStorage, number: int, collected: Mapping[str, Any], is_final: bool
-    ) -> Callable[[], None]:
-        """Takes the state, after which training may change it, and returns the writer's job."""
-        runtime = self._runtime
-        begin_s = time.perf_counter()
-        states = {name: stateful.state_dict() for name, stateful in self._objects.items()}
-        states.update(collected)
-        tensors = list(dense_tensors(states))
-        is_small = sum(tensor.nbytes for tensor in tensors) <= MAX_COPIED_BYTES
-        is_copied = sum(tensor.nbytes for tensor in tensors if tensor.is_cpu) <= MAX_COPIED_BYTES
-        durable = runtime.loop_state.milestones.durable_checkpoint
-        # The buffers are copies of the model's size, for which a large state leaves no room.
-        has_buffers = is_small and not is_final
-        wait_shard = self._start_shard(states, number, is_copied, has_buffers, is_final)
-
-        def record_saved(is_usable: bool) -> None:
-            # Without this number, all ranks keep their older checkpoints.
-            if is_usable:
-                self._last_saved = number
-            storage.prune(keep=range(durable, sys.maxsize))
-
-        def write_copy() -> None:
-            shard = wait_shard()
-            storage.save(number, shard)
-            record_saved(is_healthy(shard, self._averaged))
-
-        if is_copied:
-            return write_copy
-
-        # The shard refers to the live tensors, so they must be written and checked before the next
-        # step. Only the wait for the disk is left to the writer thread.
-        shard = wait_shard()
-        complete_file = storage.start_save(number, shard)
-        was_healthy = is_healthy(shard, self._averaged)
-        runtime.counters.add_wait(time.perf_counter() - begin_s)
-
-        def complete_write() -> None:
-            complete_file()
-            record_saved(was_healthy)
-
-        return complete_write
-
-    def _start_shard(
-        self,
-        states: Mapping[str, Any],
-        number: int,
-        is_copied: bool,
-        has_buffers: bool,
-        is_final: bool,
-    ) -> Callable[[], Shard]:
-        """Takes the state. Any thread may call the result, which waits for a GPU's copies."""
-        runtime = self._runtime
-        copies = HostCopies()
-        shard = plain_state(states, copies if is_copied else None)
-        shard["attempt"] = self._origin.attempt
-        shard["writer"] = runtime.rank
-        shard["initial_lrs"] = self._origin.initial_lrs
-        shard["run_budget"] = run_budget(runtime)
-        wait_averaging = runtime.start_state_dict(has_buffers)
-        is_only_shard = self._group.is_elastic
-
-        def wait_shard() -> Shard:
-            copies.wait()
-            averaging = wait_averaging()
-            averaging["checkpoint"] = number
-            if is_only_shard:
-                # It is saved as that of a run with one rank, which has the samples of all. Loading
-                # it is then ordinary resharding.
-                averaging["rank"] = 0
-                averaging["world_size"] = 1
-                averaging["samples"] = averaging["agreed_samples"]
-            if is_final:
-                # The model is the newest mean. Its distance from an older one would count as an
-                # update.
-                averaging.pop("latest_mean", None)
-            return {**shard, "averaging": averaging}
-
-        return wait_shard
+def _check_finite(tensors: dict[str, Tensor]) -> None:
+    for name, tensor in tensors.items():
+        if not tensor.isfinite().all():
+            raise ValueError(f"{name} holds NaN or Inf")

@@ -315,20 +315,5 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
     return tensor.to(device, non_blocking=has_streams(device))
 
 
-# Random number generators
-
-
-def get_rng_state(device: torch.device) -> Tensor:
-    """Returns the state of a GPU's default generator."""
-    return _module(device).get_rng_state(device)
-
-
-def set_rng_state(device: torch.device, state: Tensor) -> None:
-    """Restores a result of `get_rng_state`, unless another kind of generator has saved it."""
-    # Its size differs between versions of PyTorch.
-    if state.shape == get_rng_state(device).shape:
-        _module(device).set_rng_state(state, device)
-
-
 def _module(device: torch.device) -> ModuleType:
     return torch.get_device_module(device.type)

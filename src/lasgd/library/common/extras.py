@@ -9,7 +9,7 @@ from lasgd.library.common.errors import ConfigurationError
 
 MIN_TORCH = (2, 6)
 
-_RECORD = ("pydantic", "safetensors")
+_RECORD = ("pydantic",)
 _TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD)
 
 EXTRAS = {

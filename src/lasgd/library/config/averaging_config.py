@@ -46,10 +46,10 @@ class AveragingConfig:
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""
 
-    checkpoints: int = 0
-    """Divides the budget into this many intervals. `checkpoint_due` is incremented after each but
-    the last."""
-    checkpoint_every_s: float = 0.0
+    checkpoints: int = 10
+    """Divides the budget into this many intervals, after which `attach(run=...)` saves a
+    checkpoint. A run that finishes or is stopped saves one even with 0."""
+    checkpoint_every_s: float = 300.0
     """The maximum time between checkpoints; 0 disables it. The first ones are due sooner, at 15 s,
     30 s, 60 s."""
 

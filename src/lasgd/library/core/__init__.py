@@ -9,7 +9,7 @@ Real and simulated ranks run the same code. Read these modules first:
 The other modules serve those, and can be read by topic:
 
     parts of a replica   fragment_store, fragment_cycle, copy_schedule, final_average,
-                         replica_hooks, replica_checkpoint, flat_gradients
+                         replica_hooks, flat_gradients
     run state parts      run_budget, run_membership, round_pace, round_format, write_plan,
                          milestones, end_plan, run_state_schema
     the flat vector      flat_layout, fragment_views, fragment_state

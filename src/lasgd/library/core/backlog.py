@@ -50,7 +50,7 @@ class Backlog:
 
     def steps_of(self, counters: RankCounters) -> int:
         """Returns a rank's steps since the latest status table if they are a backlog, or else 0."""
-        totals = self._recent.totals or {counters.rank: counters.resumed_steps}
+        totals = self._recent.totals or {counters.rank: 0}
         # A rank that the table lacks is joining or returning, and recovers instead.
         reported = totals.get(counters.rank, counters.local_steps)
         steps = counters.local_steps - round(reported)

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from lasgd.library.core.milestones import Milestones
 from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import RankStatusField
@@ -49,8 +48,8 @@ class EndPlan:
         """Whether the run has ended in a way after which all ranks compute the final average."""
         return self.reason in (EndReason.SAMPLES, EndReason.LEFT, EndReason.EARLY)
 
-    def decide(self, table: np.ndarray, is_budget_used: bool, milestones: Milestones) -> None:
-        """Ends the run if a round's status `table` calls for it. A stop makes a checkpoint due."""
+    def decide(self, table: np.ndarray, is_budget_used: bool) -> None:
+        """Ends the run if a round's status `table` calls for it."""
         # The samples of a returning rank count already, but the final average would leave its
         # progress out.
         awaits_progress = has_health(table, Health.RETURNING)
@@ -59,7 +58,6 @@ class EndPlan:
         if _is_model_lost(table):
             self.reason = EndReason.DIVERGED
         elif is_requested(table, RankRequestFlags.END):
-            milestones.add_checkpoint()
             self.reason = EndReason.STOP
         elif is_budget_used and not awaits_progress:
             self.reason = EndReason.SAMPLES
@@ -68,12 +66,9 @@ class EndPlan:
         elif _have_all_finished(table) and not awaits_progress:
             self.reason = EndReason.LEFT
 
-    def decide_locally(
-        self, counters: RankCounters, is_budget_used: bool, milestones: Milestones
-    ) -> None:
+    def decide_locally(self, counters: RankCounters, is_budget_used: bool) -> None:
         """Replaces `decide` for ranks that never communicate, and know only their `counters`."""
         if counters.has_requested(RankRequestFlags.END):
-            milestones.add_checkpoint()
             self.reason = EndReason.STOP
         elif counters.has_left:
             self.reason = EndReason.LEFT

@@ -52,8 +52,6 @@ MOVES: dict[tuple[ResidualState, str], ResidualState] = {
     (ResidualState.CORRECTION, "apply partially"): ResidualState.REMAINDER,
     (ResidualState.REPLACEMENT, "apply"): ResidualState.EMPTY,
     (ResidualState.REPLACEMENT, "discard"): ResidualState.EMPTY,
-    (ResidualState.EMPTY, "load"): ResidualState.REMAINDER,
-    (ResidualState.REMAINDER, "load"): ResidualState.REMAINDER,
 }
 """The legal transitions of a residual: (state, event) -> next state."""
 

@@ -138,11 +138,6 @@ class FragmentStore:
         with self.fences.side_stream():
             return self.latest_mean.share(self.max_fragment_size)
 
-    def copy_mean(self, mean: Tensor, copies: devices.HostCopies) -> Tensor:
-        """Adds a copy of a vector that the communicator writes to `copies`. Thread-safe."""
-        with self.fences.side_stream():
-            return copies.add(mean)
-
     def wait_mean_on_host(self, mean: Tensor) -> Tensor:
         """Returns a CPU copy of a vector that the communicator writes. Thread-safe."""
         with self.fences.side_stream():

@@ -26,7 +26,7 @@ kernel launches."""
 class LatestMean:
     """A flat vector that holds the most recent all-rank mean of each parameter and buffer.
 
-    The communicator owns it; other threads only copy it, for evaluation and checkpoints. A copy
+    The communicator owns it; other threads only copy it, for evaluation. A copy
     during a round mixes two consecutive means, as any mean that is assembled from fragments does.
     """
 
@@ -189,14 +189,6 @@ class LatestMean:
         if not self._is_complete():
             return None
         return self._values
-
-    def load(self, latest: Tensor) -> None:
-        """Restores the latest mean from a checkpoint.
-
-        Call it before the first round.
-        """
-        self._values.copy_(latest)
-        self._known = set(range(len(self._fragments)))
 
     def _is_complete(self) -> bool:
         return 0 < len(self._known) == len(self._fragments)

@@ -82,8 +82,6 @@ class RankCounters:
     """The mean of the losses that this rank logged recently, or NaN before the first one."""
     has_left: bool = False
     """True once the rank's training loop has ended. Its replica still participates in rounds."""
-    saved_checkpoint: int = 0
-    """Number of the newest checkpoint that this rank has on disk, free of NaN and Inf."""
     first_batch: int = 0
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
     scheduled_lr: float = 0.0
@@ -92,9 +90,7 @@ class RankCounters:
     started_s: float | None = None
     """The time.perf_counter() at which training started, or None before that."""
     earlier_s: float = 0.0
-    """The seconds of training before the checkpoint that this run resumed from."""
-    resumed_steps: int = 0
-    """The local steps before that checkpoint."""
+    """The seconds of training before this rank resumed or joined the run."""
     boundary_s: float = 0.0
     """time.perf_counter() of the latest step boundary, or of the start."""
     recent_s: array[float] = field(
@@ -158,10 +154,6 @@ class RankCounters:
         """Records the learning rate of a schedule."""
         self.scheduled_lr = lr
 
-    def record_checkpoint(self, number: int) -> None:
-        """Records that this rank no longer needs any checkpoint before `number`."""
-        self.saved_checkpoint = number
-
     def record_loop_end(self) -> None:
         """Records that this rank takes no more local steps."""
         self.has_left = True
@@ -169,7 +161,7 @@ class RankCounters:
     # Steps and time
 
     def continue_clock(self, elapsed_s: float) -> None:
-        """Counts the seconds for which the run has trained before this rank joined it."""
+        """Counts the seconds for which the run has trained before this rank started."""
         self.earlier_s = elapsed_s
 
     def count_step(self, now_s: float) -> None:
@@ -208,16 +200,6 @@ class RankCounters:
         if self.started_s is None:
             return float(self.earlier_s)
         return self.earlier_s + (self.boundary_s - self.started_s)
-
-    def resume(
-        self, local_steps: int, samples: int, checkpoint: int, elapsed_s: float = 0.0
-    ) -> None:
-        """Restores the rank's counts, checkpoint number and elapsed time from a checkpoint."""
-        self.local_steps = local_steps
-        self.resumed_steps = local_steps
-        self.samples = samples
-        self.saved_checkpoint = checkpoint
-        self.earlier_s = elapsed_s
 
 
 class SharedStatistic(NamedTuple):

@@ -24,7 +24,7 @@ The two threads share these tensors, under the lock of the replica's `FragmentSt
     copies of x                training thread                          yes
     r and its states           communicator corrects, training applies  yes
     pending external writes    both                                     yes
-    latest mean                communicator                             for checkpoints
+    latest mean                communicator                             no
     send and staging buffers   communicator                             no
 
 The copy of a fragment usually lives in the memory of its r, which is free from a merge until the
@@ -45,13 +45,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from lasgd.library.common import devices
-from lasgd.library.core import replica_checkpoint
 from lasgd.library.core.algorithm_requests import (
     AllReduceInput,
     AllReduceResult,
@@ -121,8 +118,6 @@ class Replica:
         self.counters = counters
         self.hooks = hooks
         self.sends_from_device = sends_from_device
-        self.initial_layout = layout
-        """The layout of checkpoints, which does not grow when parameters are unfrozen."""
         self.deferred_merges = 0
         """The number of merges that were postponed because the communicator held the lock."""
 
@@ -476,35 +471,13 @@ class Replica:
             entry.copy_model(step)
         self.fences.after_training_access()
 
-    # Direct access and checkpoints, on the training thread
+    # Direct access, on the training thread
 
     def parameters(self, flat: Tensor | None = None) -> Tensor:
         """Returns a flat copy of the averaged tensors, in `flat` or else on the CPU."""
         if flat is None:
             flat = torch.empty(self.layout.size, dtype=self.layout.dtype)
         return self.store.read_model(flat)
-
-    def wait_state(
-        self, timeout_s: float, copies: devices.HostCopies | None = None, has_mean: bool = True
-    ) -> dict[str, Any]:
-        """Returns the state for a checkpoint (replica_checkpoint.py), at a step boundary.
-
-        With `copies`, it does not wait for a GPU, and its tensors are valid once those are.
-        """
-        own_copies = copies or devices.HostCopies()
-        state = replica_checkpoint.wait_state(
-            self.store, self.recovery, self.counters, timeout_s, own_copies, has_mean
-        )
-        if copies is None:
-            own_copies.wait()
-        return state
-
-    def load_state(self, state: dict[str, Any]) -> None:
-        """Restores `wait_state` before the first round. All ranks need the same latest mean."""
-        replica_checkpoint.load_state(self.store, state)
-        self.renew_copies()
-        if state.get("is_recovering"):
-            self.recovery.start(Health.DIVERGED)
 
     # Only for baselines that average gradients. The replica of DDP overrides these.
 

@@ -34,7 +34,7 @@ class RoundPace:
         Args:
             step_s: The seconds of a typical local step, or 0 if no rank knows them.
             round_s: The seconds that a round takes, which count towards the interval.
-            milestone_s: The seconds until the next checkpoint or evaluation, or the end.
+            milestone_s: The seconds until the next evaluation, or the end.
             may_pause: If False, the next round starts at once.
         """
         if step_s:

@@ -114,10 +114,6 @@ class RunMembership:
 
     # Between rounds
 
-    def require_change(self) -> None:
-        """Makes the members resynchronize before the next round, as a rank was lost outside one."""
-        self.change_due = True
-
     def finish_extension(self) -> None:
         """Records that all members have added the unfrozen parameters to the flat vector."""
         self.extension_due = False

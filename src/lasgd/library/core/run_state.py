@@ -19,15 +19,15 @@ progress, and leaves each decision to one of its parts:
     round_format   its codec, and which ranks reduce it                round_format.py
     scales         which parameters are rescaled for compression       update_scales.py
     writes         what follows from writes to the weights             write_plan.py
-    milestones     when to save a checkpoint or evaluate               milestones.py
+    milestones     when an evaluation is due                           milestones.py
     end_plan       when and why the run ends, and its final average    end_plan.py
 
 Ranks may have different systems and versions of Python. Decisions therefore use only operations
 that round alike everywhere: `math.fsum` and `math.sqrt`, but not `sum`, `**` or `math.exp`.
 
 Between rounds, all members make the same calls, such as `set_members`. A joining rank loads a
-member's `state_dict` instead of the tables that it has missed. Only `depart`, `update_locally` and
-`membership.require_change` act on what a single rank knows.
+member's `state_dict` instead of the tables that it has missed. Only `depart` and `update_locally`
+act on what a single rank knows.
 
 status_header.py defines the columns, and status_table.py has the functions that read them.
 """
@@ -108,8 +108,6 @@ class SharedRunState:
         steps_per_round: float = 1.0,
         fragments: int | Literal["auto"] = 1,
         evaluations: int = 0,
-        checkpoints: int = 0,
-        checkpoint_every_s: float = 0.0,
         seconds: float | None = None,
         min_fragments: int = 1,
         wire: str = "fp32",
@@ -130,9 +128,6 @@ class SharedRunState:
             fragments: The number of fragments, or "auto" to adapt it to the link.
             evaluations: The number of equal intervals of the budget. An evaluation becomes due at
                 the end of each but the last.
-            checkpoints: The same for checkpoints.
-            checkpoint_every_s: If not 0, a checkpoint also becomes due after this long without
-                one, and sooner early in the run.
             seconds: The budget in seconds.
             min_fragments: The fewest fragments that "auto" chooses for dense rounds.
             wire: The name of the wire format, or "auto" to adapt it to the link.
@@ -170,7 +165,7 @@ class SharedRunState:
         )
         self.scales = AgreedScales()
         self.writes = WritePlan()
-        self.milestones = Milestones(self.budget, checkpoints, evaluations, checkpoint_every_s)
+        self.milestones = Milestones(self.budget, evaluations)
         self.end_plan = EndPlan()
 
         # The header is allocated on first use, because some algorithms never communicate.
@@ -248,7 +243,7 @@ class SharedRunState:
 
     def _update_progress(self, table: np.ndarray) -> None:
         self.round += 1
-        processed_samples = self.membership.count_samples(table)
+        processed_samples = self.resumed_samples + self.membership.count_samples(table)
         self._update_sample_schedule(table)
         if self.sample_schedule is None:
             self.samples = processed_samples
@@ -256,7 +251,6 @@ class SharedRunState:
             # A repeated sample counts once, so the run ends when all samples have been trained on.
             self.samples = count(self.sample_schedule.trained)
         self.elapsed_s = max(self.elapsed_s, float(table[:, RankStatusField.ELAPSED_S].max()))
-        self.milestones.set_durable_checkpoint(int(table[:, RankStatusField.SAVED].min()))
 
     def _update_sample_schedule(self, table: np.ndarray) -> None:
         datasets = status_table.shared_datasets(table, self.members)
@@ -312,7 +306,7 @@ class SharedRunState:
         # include them.
         if self.end is not None or is_requested(table, RankRequestFlags.EXTEND):
             return
-        self.end_plan.decide(table, self.progress >= 1, self.milestones)
+        self.end_plan.decide(table, self.progress >= 1)
         if not self.has_final_average or self.membership.some_lack_mean:
             return
 
@@ -400,11 +394,6 @@ class SharedRunState:
         return round(self.samples / self.progress)
 
     @property
-    def checkpoint(self) -> int:
-        """The number of the newest checkpoint that is due; 0 before the first."""
-        return self.milestones.checkpoint
-
-    @property
     def evaluation(self) -> int:
         """The number of the newest evaluation that is due; 0 before the first."""
         return self.milestones.evaluation
@@ -423,10 +412,10 @@ class SharedRunState:
         """Replaces `agree` in a run whose ranks never communicate."""
         if self.end is not None:
             return
-        self.samples = counters.samples * self.world_size
+        self.samples = self.resumed_samples + counters.samples * self.world_size
         self.elapsed_s = counters.elapsed_s
         self.milestones.update(self.samples, self.elapsed_s)
-        self.end_plan.decide_locally(counters, self.progress >= 1, self.milestones)
+        self.end_plan.decide_locally(counters, self.progress >= 1)
 
     def diverge(self) -> None:
         """Ends the run because no rank had finite values to contribute to the final average."""
@@ -459,15 +448,12 @@ class SharedRunState:
 
     # Resuming, joining and membership changes
 
-    def resume(
-        self, round_: int, samples: int, checkpoint: int, evaluation: int, elapsed_s: float = 0.0
-    ) -> None:
+    def resume(self, round_: int, samples: int, elapsed_s: float) -> None:
         """Restores the run's progress from a checkpoint. All ranks must pass the same values."""
         self.round = round_
         self.samples = samples
         self.elapsed_s = elapsed_s
         self.resumed_samples = samples
-        self.milestones.resume(checkpoint, evaluation, samples, elapsed_s)
 
     def set_members(
         self, members: Sequence[int], some_lack_mean: bool, is_local: bool = False
@@ -489,6 +475,7 @@ class SharedRunState:
         """Returns a JSON-serializable `RunStateDict`, for a rank that has missed rounds."""
         state: dict[str, Any] = dict.fromkeys(RunStateDict.__annotations__)  # in the schema's order
         state.update(round=self.round, samples=self.samples, elapsed_s=self.elapsed_s)
+        state["resumed_samples"] = self.resumed_samples
         if self.sample_schedule is not None:
             state["sample_schedule"] = self.sample_schedule.state_dict()
         for name in PARTS:
@@ -499,6 +486,7 @@ class SharedRunState:
         """Loads another member's `state_dict` on a joining rank. Call it before `set_members`."""
         self.round = state["round"]
         self.samples = state["samples"]
+        self.resumed_samples = state["resumed_samples"]
         self.elapsed_s = state["elapsed_s"]
         if state["sample_schedule"] is None:
             self.sample_schedule = None

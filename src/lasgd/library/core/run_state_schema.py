@@ -27,12 +27,9 @@ class RunStateDict(TypedDict):
     elapsed_s: Seconds
     due_s: Amount  # `RoundPace.pause_s`
     round_interval_s: Amount
-    checkpoint: Count
-    durable_checkpoint: Count
     evaluation: Count
     samples: _SampleCount
-    _passed_checkpoints: Count
-    _checkpoint_due_s: Annotated[float, Meta(ge=0)]  # infinite without time-based checkpoints
+    resumed_samples: Count
     buffer_debt_bytes: Amount
     sends_buffers: bool
     _is_local: bool

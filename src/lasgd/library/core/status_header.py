@@ -23,8 +23,8 @@ from lasgd.library.core.sample_schedule import SamplerReport
 class RankStatusField(IntEnum):
     """The columns from which all ranks derive the run's progress and schedule."""
 
-    SAMPLES = 0  # samples processed since the start of the run
-    LOCAL_STEPS = 1  # local steps taken since the start of the run
+    SAMPLES = 0  # samples processed since this rank was started
+    LOCAL_STEPS = 1  # local steps taken since then
     STEP_S = 2  # seconds per local step; 0: not known yet
     # Seconds to the end of the latest round from when it was due, or else from when the rank
     # entered it; 0: not known yet
@@ -34,8 +34,7 @@ class RankStatusField(IntEnum):
     UNHEALTHY = 6  # a Health: the reason why this rank is recovering; 0 if it is healthy
     LEFT = 7  # 1: this rank takes no more local steps
     REQUESTS = 8  # a combination of RankRequestFlags flags
-    SAVED = 9  # number of the newest checkpoint that this rank has on disk, free of NaN and Inf
-    ELAPSED_S = 10  # seconds from the start of the run to this rank's latest step boundary
+    ELAPSED_S = 9  # seconds from the start of the run to this rank's latest step boundary
 
 
 STATISTIC_COLUMNS = {
@@ -84,7 +83,6 @@ _RANGES = {
     "UNHEALTHY": _Range(min(Health), max(Health), smallest=1),
     "LEFT": _Range(0, 1),
     "REQUESTS": _COUNT,
-    "SAVED": _COUNT,
     "ELAPSED_S": _SECONDS,
     **{name: _Range(-each.limit, each.limit) for name, each in SHARED_STATISTICS.items()},
     "FIRST_BATCH": _COUNT,
@@ -141,7 +139,6 @@ def header_row(
         health,
         counters.has_left,
         counters.requests,
-        counters.saved_checkpoint,
         counters.elapsed_s,
     )
 

@@ -124,7 +124,7 @@ class Recorder(RuntimeComponent):
         if not self._has_written_record and not self.is_leader():
             return
         runtime = self._runtime
-        # Before the first step, a checkpoint may still be loaded.
+        # Before the first step, the run may not have its progress from a checkpoint yet.
         if not runtime.counters.local_steps and not entry.evaluations:
             return
         with self._write_lock:

@@ -15,8 +15,6 @@ from pathlib import Path
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.system import files
 
-_SEARCH_ATTEMPTS = 100
-
 
 @contextlib.contextmanager
 def atomic_write(path: Path) -> Iterator[Path]:
@@ -48,16 +46,11 @@ def atomic_write(path: Path) -> Iterator[Path]:
         raise
 
 
-def find_paths(folder: Path, pattern: str) -> list[Path]:
-    """Returns the sorted matches of `pattern` in `folder`, whose subfolders others may delete.
-
-    In Python 3.11, `Path.glob` raises if a subfolder disappears during the search, so the search is
-    repeated.
-    """
-    for _ in range(_SEARCH_ATTEMPTS - 1):
-        with contextlib.suppress(FileNotFoundError):
-            return sorted(folder.glob(pattern))
-    return sorted(folder.glob(pattern))
+def find_checkpoints(folder: Path) -> list[Path]:
+    """Returns the checkpoints in `folder`, ordered by their samples."""
+    # One file of the earlier format is listed, so that such a run is refused and not started anew.
+    outdated = sorted(folder.glob("*/rank-*-of-*.pt"))[-1:]
+    return outdated + sorted(folder.glob("0*.safetensors"))
 
 
 class BackgroundWriter:

@@ -1,4 +1,4 @@
-"""Saves a model's state dict in a run folder, in the safetensors format."""
+"""Saves state dicts in the safetensors format."""
 
 from __future__ import annotations
 
@@ -14,13 +14,18 @@ from lasgd.library.run_folder.file_utils import atomic_write
 
 def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetensors") -> None:
     """Writes the tensors of a model's state dict into the run folder `out`. Raises LasgdError."""
-    with atomic_write(out / name) as temporary:
+    save_tensors(out / name, state, {})
+
+
+def save_tensors(path: Path, state: Mapping[str, Any], metadata: Mapping[str, str]) -> None:
+    """Writes the tensors in `state` and the `metadata` atomically. Raises LasgdError."""
+    with atomic_write(path) as temporary:
         temporary.touch()
         # `save_file` ignores the umask and makes the file readable only by its owner, so the mode
         # of a normally created file is restored afterwards.
         mode = temporary.stat().st_mode
         try:
-            safetensors.torch.save_file(_untie(state), temporary, metadata={"format": "pt"})
+            safetensors.torch.save_file(_untie(state), temporary, {"format": "pt", **metadata})
         except safetensors.SafetensorError as error:
             raise OSError(str(error)) from error
         temporary.chmod(mode)

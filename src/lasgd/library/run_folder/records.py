@@ -31,7 +31,7 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.run_folder.file_utils import atomic_write, find_paths
+from lasgd.library.run_folder.file_utils import atomic_write, find_checkpoints
 from lasgd.library.system.host import cpu_name
 
 RecordT = TypeVar("RecordT", bound=BaseModel)
@@ -155,8 +155,8 @@ class RunRecord(_JsonRecord):
 
 
 def has_checkpoint(out: Path) -> bool:
-    """Returns whether the run folder has a checkpoint shard, which is enough to resume from."""
-    return any(find_paths(out, "checkpoints/*/rank-*-of-*.pt"))
+    """Returns whether the run folder has a checkpoint."""
+    return bool(find_checkpoints(out / "checkpoints"))
 
 
 def write_json_atomically(path: Path, obj: Any) -> None:

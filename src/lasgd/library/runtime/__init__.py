@@ -22,8 +22,6 @@ The other modules each implement one feature:
 
     mean_model.py              `Averaging.mean_model` and `Averaging.mean_weights`
     leadership.py              `Averaging.is_leader`
-    state_dict.py              `Averaging.state_dict` and `Averaging.load_state_dict`
-    checkpoint_resharding.py   resuming with another number of ranks
     seeding.py                 different random numbers on each rank
     launcher_link.py           a rank's reports to `lasgd run`
     stop_signals.py            leaving the run on SIGTERM or Ctrl-C

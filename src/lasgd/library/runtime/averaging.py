@@ -14,7 +14,7 @@ from lasgd.library.runtime.rank_runtime import RankRuntime
 
 
 class StateRegistry(Protocol):
-    """The part of `Checkpointer` that `Averaging.register_state` needs."""
+    """The part of `ScriptState` that `Averaging.register_state` needs."""
 
     def register(self, objects: Mapping[str, Any]) -> None:
         """Adds objects to all later checkpoints."""
@@ -28,10 +28,10 @@ class Averaging:
     the `with` block.
     """
 
-    def __init__(self, runtime: RankRuntime, checkpointer: StateRegistry | None = None):
+    def __init__(self, runtime: RankRuntime, state: StateRegistry | None = None):
         self.runtime = runtime
         """The implementation, which lasgd's own tools use. It is not part of the stable API."""
-        self._checkpointer = checkpointer
+        self._state = state
 
     # Status
 
@@ -77,7 +77,7 @@ class Averaging:
 
     @property
     def has_joined(self) -> bool:
-        """Whether this rank got its model from a run in progress, and must load no checkpoint."""
+        """Whether this rank got its model from a run in progress."""
         return self.runtime.has_joined
 
     @property
@@ -191,43 +191,15 @@ class Averaging:
         """Adds objects to the checkpoints of `attach(run=...)`, and restores them after resuming.
 
         Each is a dict or has `state_dict` and `load_state_dict`, like a scheduler or a GradScaler.
-        Call it before the first step. Without `run`, it does nothing.
-        """
-        if self._checkpointer is not None:
-            self._checkpointer.register(objects)
-
-    @property
-    def checkpoint_due(self) -> int:
-        """The number of the newest checkpoint that the ranks have agreed to save, or 0."""
-        return self.runtime.loop_state.checkpoint
-
-    def state_dict(self, *, buffers: bool = True) -> dict[str, Any]:
-        """Returns a copy of this rank's averaging state, to save with the model and the optimizer.
-
-        Every rank saves its own state, either after an epoch or when `checkpoint_due` changes.
-        `buffers=False` omits two tensors of the model's size, which loses at most the correction of
-        one round.
-        """
-        return self.runtime.state_dict(buffers)
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restores the state that `state_dict` returned. Call it on all ranks, before any step.
-
-        Load the model and the optimizer after `attach`, which broadcasts rank 0's weights.
+        Call it before the first step. All ranks resume with the leader's state. Without `run`, it
+        does nothing.
 
         Raises:
-            ConfigurationError: On all ranks if the states do not match this run or each other, and
-                on a rank that has joined a run in progress.
+            ConfigurationError: If a state holds anything but tensors, numbers, strings, None,
+                lists, tuples and dicts, or if the checkpoint does not fit the object.
         """
-        self.runtime.load_state_dict(state)
-
-    def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-        """Converts the checkpoints of an earlier run into this rank's, for any new world size.
-
-        `saved` yields one dict per earlier rank, in rank order, with the state dicts `model` and
-        `averaging` and any others. The result has the same keys.
-        """
-        return self.runtime.reshard_checkpoint(saved)
+        if self._state is not None:
+            self._state.register(objects)
 
     # Ending
 

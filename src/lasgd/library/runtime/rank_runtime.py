@@ -9,7 +9,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -19,8 +19,7 @@ from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.rank_counters import IntervalCallback, RankRequestFlags
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.timeouts import NoProgressTimeout
-from lasgd.library.runtime.checkpoint_resharding import reshard
-from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator
+from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator, LoopPosition
 from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
@@ -30,7 +29,6 @@ from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks, clea
 from lasgd.library.runtime.run_ending import RunEnding
 from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
-from lasgd.library.runtime.state_dict import AveragingStateSaver
 from lasgd.library.runtime.workers import RankWorkers
 
 JOIN_POLL_INTERVAL_S = 0.01
@@ -44,7 +42,7 @@ _attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["RankRuntime"]]()
 class RankRuntime:
     """One rank's part in a run. Only the training thread calls its methods, unless they say so.
 
-    A training loop uses it through `Averaging`. Checkpointers, recorders and the image recipe use
+    A training loop uses it through `Averaging`. Checkpoints and recorders use
     it directly, as `averaging.runtime`. It is not stable.
     """
 
@@ -90,7 +88,6 @@ class RankRuntime:
             shard=lambda: self.role.data_shard(self.group, self.loop_state.members),
             on_idle=self.on_idle,
         )
-        self._state = AveragingStateSaver(context, self.loop, workers.averager)
         self._checks = UsageChecks(plan, context, self.ensure_started)
 
         self._min_progress = 0.0
@@ -115,7 +112,6 @@ class RankRuntime:
         self._at_exit = functools.partial(_close_at_exit, weakref.ref(self))
         atexit.register(self._at_exit)
         seed_per_rank(self.rank, self)
-        self._seeded_state = torch.get_rng_state()
 
     # Status
 
@@ -220,6 +216,17 @@ class RankRuntime:
         self.has_joined = True
         self.counters.start_clock(time.perf_counter())
 
+    def wait_resumed(
+        self, round_: int, samples: int, elapsed_s: float, position: LoopPosition
+    ) -> None:
+        """Continues with the progress of a checkpoint, whose model this rank has loaded."""
+        self.run_state.resume(round_, samples, elapsed_s)
+        self.counters.continue_clock(elapsed_s)
+        self.loop.resume(position)
+        self.workers.sync.wait_synchronized()
+        self.workers.write_monitor.continue_run()
+        reseed_after_resume(samples)
+
     def _wait_healthy(self, timeout_s: float) -> None:
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
         while not self.replica.is_healthy:
@@ -323,47 +330,6 @@ class RankRuntime:
             )
         for optimizer in self.workers.optimizers:
             clear_state(optimizer)
-
-    # Checkpoints
-
-    def state_dict(self, buffers: bool) -> dict[str, Any]:
-        """Implements `Averaging.state_dict`."""
-        return self.start_state_dict(buffers)()
-
-    def start_state_dict(self, buffers: bool) -> Callable[[], dict[str, Any]]:
-        """Takes the state without waiting for a GPU. Any thread may call the result to get it."""
-        return self._state.start_state_dict(buffers)
-
-    def reshard_checkpoint(self, saved: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
-        """Implements `Averaging.reshard_checkpoint`."""
-        index = self.group.members.index(self.group.rank)
-        layout = self.replica.initial_layout
-        return reshard(saved, index, self.group.world_size, model=self.role.whole, layout=layout)
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Implements `Averaging.load_state_dict`."""
-        self._check_may_load()
-        self.workers.sync.wait_collected()
-        if self.role.is_member:
-            self._state.wait_loaded(state)
-        else:
-            self.counters.resume(state["local_steps"], state["samples"], 0, state["elapsed_s"])
-        if not self.role.is_alone:  # the leader has agreed on the epoch with the other nodes
-            epoch = self.role.wait_first("load_state_dict", self.loop.epoch_state())
-            self.loop.load_state(state | epoch)
-        self.replica.renew_copies()
-        self.workers.sync.wait_synchronized()
-        reseed_after_resume(self.run_state.samples, self._seeded_state)
-
-    def _check_may_load(self) -> None:
-        if self.has_joined:
-            raise ConfigurationError(
-                f"rank {self.rank} has joined a run in progress and has its model already. Load "
-                "the checkpoint, including the model, only `if not averaging.has_joined`"
-            )
-        is_early = self.lifecycle.phase in (LifecyclePhase.READY, LifecyclePhase.RUNNING)
-        if self.counters.local_steps or not is_early:
-            raise ConfigurationError("load_state_dict comes before the first local step")
 
     # Ending
 

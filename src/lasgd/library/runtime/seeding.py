@@ -32,14 +32,9 @@ def seed_per_rank(rank: int, run: object) -> None:
         _seed(seeds, rank)
 
 
-def reseed_after_resume(samples: int, unchanged: torch.Tensor) -> None:
-    """Gives a resumed rank new seeds, if the state of torch's generator is still `unchanged`.
-
-    Otherwise a resumed run would repeat the shuffling and the dropout masks of its first steps. Any
-    other state means that the script has restored the generator itself.
-    """
-    if samples and torch.equal(torch.get_rng_state(), unchanged):
-        _seed(_peek_seeds(), samples)
+def reseed_after_resume(samples: int) -> None:
+    """Gives a resumed rank new seeds, so that it does not repeat the dropout masks of its start."""
+    _seed(_peek_seeds(), samples)
 
 
 def restore_common_seed(run: object) -> None:

@@ -314,8 +314,6 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         seconds=plan.seconds,
         wire=config.wire,
         steps_per_round=config.steps_per_round,
-        checkpoints=config.checkpoints,
-        checkpoint_every_s=config.checkpoint_every_s,
         fragments=plan.algorithm.fragments(config.fragments),
         min_fragments=plan.algorithm.min_fragments,
         model_size=(plan.layout.size, plan.layout.dtype.itemsize),

@@ -94,22 +94,15 @@ def test_a_loop_that_is_left_early_finishes_its_epoch():
     states = []
     for _ in run.loop.epochs(3):
         for _ in run.loop.batches([0]):
-            states.append(run.loop.state())
+            states.append(run.loop.position()[1])
             break
-        states.append(run.loop.state())
-    assert [(state["epochs_done"], state["is_within_epoch"]) for state in states] == [
-        (0, True),
-        (1, False),
-        (1, True),
-        (2, False),
-        (2, True),
-        (3, False),
-    ]
+        states.append(run.loop.position()[1])
+    assert [state["epochs_done"] for state in states] == [0, 1, 1, 2, 2, 3]
 
 
 def test_epochs_go_on_after_those_of_a_checkpoint():
     run = Run()
-    run.loop.load_state({"epochs_done": 2, "is_within_epoch": False})
+    run.loop.resume({"epochs_done": 2, "data": None})
     assert list(run.loop.epochs(4)) == [2, 3]
     assert list(run.loop.epochs(4)) == []
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import json
 import threading
 from collections import Counter
 from itertools import islice
@@ -25,6 +24,7 @@ from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, wa
 from lasgd.library.common.errors import ConfigurationError, DataError
 from lasgd.library.runtime.monitoring.usage_checks import LocalScheduleCheck
 from scripted_network import ScriptedNetwork
+from training_runs import wait_until
 
 N = 400
 DATA = torch.arange(N)
@@ -35,10 +35,10 @@ def elastic(batch_size: int = 8, data=DATA, **options) -> DataLoader:
     return DataLoader(data, batch_size, sampler=lasgd.ElasticSampler(data), **options)
 
 
-def run(loaders, batch_sizes, samples=N, epochs=1, saved=None, stop_after=None, **options):
+def run(loaders, batch_sizes, samples=N, epochs=1, folder=None, stop_after=None, **options):
     """Trains one thread per loader; the last is the slowest.
 
-    Returns per rank its samples by epoch, and its state.
+    Returns per rank its samples by epoch.
     """
     n = len(loaders)
     network, models = ScriptedNetwork(n, deliver_at_once=True), [small_model() for _ in loaders]
@@ -48,10 +48,10 @@ def run(loaders, batch_sizes, samples=N, epochs=1, saved=None, stop_after=None, 
         arguments = attach_arguments(
             samples=samples, batch_size=batch_sizes[r], timeout_s=LIMIT_S, **options
         )
-        averaging = lasgd.attach(models[r], optimizer, group=network.group(r), **arguments)
+        averaging = lasgd.attach(
+            models[r], optimizer, run=folder, group=network.group(r), **arguments
+        )
         seen = {}
-        if saved is not None:
-            averaging.load_state_dict(averaging.reshard_checkpoint(saved)["averaging"])
         with averaging:
             for epoch in averaging.epochs(epochs):
                 for numbers in averaging.batches(loaders[r]):
@@ -62,18 +62,14 @@ def run(loaders, batch_sizes, samples=N, epochs=1, saved=None, stop_after=None, 
                         averaging.stop()
                         # a late round must not add steps
                         assert averaging.runtime.workers.communicator.ended.wait(LIMIT_S)
-            return seen, {"model": models[r].state_dict(), "averaging": averaging.state_dict()}
+            return seen
 
     return wait_all([lambda r=r: rank(r) for r in range(n)])
 
 
 def counted(*runs) -> Counter[int]:
     return Counter(
-        x
-        for results in runs
-        for seen, _ in raise_any(results)
-        for each in seen.values()
-        for x in each
+        x for results in runs for seen in raise_any(results) for each in seen.values() for x in each
     )
 
 
@@ -93,20 +89,20 @@ def test_unequal_ranks_see_every_sample_once_per_epoch():
 
 
 @pytest.mark.parametrize("ranks_after", [1, 2, 3])
-def test_a_resumed_epoch_sees_the_remaining_samples_with_any_number_of_ranks(ranks_after):
-    before = raise_any(run([elastic(), elastic()], [8, 8], stop_after=10))
+def test_a_resumed_epoch_sees_the_remaining_samples_with_any_number_of_ranks(tmp_path, ranks_after):
+    before = raise_any(run([elastic(), elastic()], [8, 8], folder=tmp_path, stop_after=10))
     assert 80 <= counted(before).total() < N
     after = run(
         [elastic() for _ in range(ranks_after)],
         [8] * ranks_after,
-        saved=[state for _, state in before],
+        folder=tmp_path,
     )
     assert_covered(counted(before, after))
 
 
 def test_ranks_that_step_together_get_fixed_shards_of_equal_length():
     results = run([elastic(), elastic()], [8, 8], algorithm="sync_sgd")
-    first, second = (seen[0] for seen, _ in raise_any(results))
+    first, second = (seen[0] for seen in raise_any(results))
     assert len(first) == len(second) and sorted(first[: N // 2] + second[: N // 2]) == list(
         range(N)
     )
@@ -138,24 +134,24 @@ def test_datasets_that_cannot_be_divided_are_refused_on_all_ranks(loaders, words
         assert isinstance(result, DataError) and words in str(result)
 
 
-def train_alone(loader, steps=None, state=None, samples=2 * N, batch_size=8, **options):
-    """Returns the batches that one rank trained on, and its state after `torch.save`."""
+def train_alone(loader, steps=None, samples=2 * N, batch_size=8, **options):
+    """Returns the batches that one rank has trained on, in a run that stops after `steps`."""
     model = small_model()
     optimizer, seen = torch.optim.SGD(model.parameters(), lr=0.01), []
-    averaging = alone(model, optimizer, samples=samples, batch_size=batch_size, **options)
     try:
-        if state is not None:
-            torch.manual_seed(123)
-            averaging.load_state_dict(state)
-        for numbers in islice(averaging.batches(loader), steps):
-            seen.append(numbers.tolist())
-            train_step(model, optimizer, seed=0)
-        torch.save(averaging.state_dict(), buffer := io.BytesIO())
-        json.dumps(averaging.state_dict()["position"])
+        with alone(
+            model, optimizer, samples=samples, batch_size=batch_size, **options
+        ) as averaging:
+            for numbers in averaging.batches(loader):
+                seen.append(numbers.tolist())
+                if len(seen) == steps:
+                    averaging.stop()
+                train_step(model, optimizer, seed=0)
+                if len(seen) == steps:
+                    wait_until(lambda: averaging.finished, "the run has stopped")
     finally:
-        averaging.close()
         getattr(loader, "__dict__", {}).pop("_iterator", None)  # stops persistent workers
-    return seen, torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
+    return seen
 
 
 @FORKS
@@ -170,42 +166,43 @@ def train_alone(loader, steps=None, state=None, samples=2 * N, batch_size=8, **o
         slow(lambda: elastic(num_workers=1, persistent_workers=True)),
     ],
 )
-def test_an_elastic_sampler_resumes_where_it_stopped(make, algorithm):
-    before, state = train_alone(make(), 63, samples=10**6, algorithm=algorithm)
-    after, _ = train_alone(make(), 37, state, samples=10**6, algorithm=algorithm)
+def test_an_elastic_sampler_resumes_where_it_stopped(tmp_path, make, algorithm):
+    before = train_alone(make(), 63, run=tmp_path, samples=10**6, algorithm=algorithm)
+    after = train_alone(make(), 37, run=tmp_path, samples=10**6, algorithm=algorithm)
     numbers = [number for each in before + after for number in each]
     assert sorted(numbers[:N]) == sorted(numbers[N:]) == list(range(N))
 
 
-def test_a_resumed_run_says_that_any_other_loader_begins_a_new_pass(caplog):
+def test_a_resumed_run_says_that_any_other_loader_begins_a_new_pass(tmp_path, caplog):
     loader = DataLoader(DATA, 8)
-    before, state = train_alone(loader, 3)
+    before = train_alone(loader, 3, run=tmp_path)
     assert not caplog.text
-    assert train_alone(loader, 3, state)[0] == before
+    assert train_alone(loader, 3, run=tmp_path) == before
     assert caplog.text.count("without a lasgd.ElasticSampler begins a new pass") == 1
 
 
 @pytest.mark.parametrize(
     "data, seed, words", [(DATA[1:], 0, "of 399 samples and the seed 0"), (DATA, 1, "the seed 1")]
 )
-def test_a_checkpoint_with_another_size_or_seed_is_refused(data, seed, words):
+def test_a_checkpoint_with_another_size_or_seed_is_refused(tmp_path, data, seed, words):
+    train_alone(elastic(), 3, run=tmp_path)
     loader = DataLoader(data, 8, sampler=lasgd.ElasticSampler(data, seed=seed))
     with pytest.raises(DataError, match=words):
-        train_alone(loader, 1, train_alone(elastic(), 3)[1])
+        train_alone(loader, 1, run=tmp_path)
 
 
 def test_one_rank_gets_the_order_of_distributed_sampler():
     sampler = DistributedSampler(DATA, 1, 0, seed=5)
-    seen, _ = train_alone(
+    seen = train_alone(
         DataLoader(DATA, N, sampler=lasgd.ElasticSampler(DATA, seed=5)), batch_size=N
     )
     assert seen == [sampler.set_epoch(epoch) or list(sampler) for epoch in range(2)]
 
 
 def test_the_last_batch_never_has_a_single_sample_and_drop_last_drops_it():
-    assert [len(each) for each in train_alone(elastic(data=DATA[:17]), samples=17)[0]] == [8, 8, 2]
+    assert [len(each) for each in train_alone(elastic(data=DATA[:17]), samples=17)] == [8, 8, 2]
     assert [
-        len(each) for each in train_alone(elastic(data=DATA[:20], drop_last=True), samples=40)[0]
+        len(each) for each in train_alone(elastic(data=DATA[:20], drop_last=True), samples=40)
     ] == [8] * 4
 
 
@@ -269,7 +266,7 @@ def test_a_dataset_whose_items_are_batches_of_any_size_is_divided_too():
 
 def test_a_distributed_sampler_keeps_its_shard():
     loaders = [DataLoader(DATA, 8, sampler=DistributedSampler(DATA, 2, r, False)) for r in (0, 1)]
-    for rank, (seen, _) in enumerate(raise_any(run(loaders, [8, 8]))):
+    for rank, seen in enumerate(raise_any(run(loaders, [8, 8]))):
         assert {number % 2 for number in seen[0]} == {rank}
 
 

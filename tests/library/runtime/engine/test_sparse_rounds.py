@@ -73,8 +73,7 @@ def wait_round_after(previous: int, averaging: lasgd.Averaging) -> None:
     ended = averaging.runtime.workers.communicator.ended
     begin_s = time.perf_counter()
     while state.round == previous and not averaging.finished and not ended.is_set():
-        limit_s = 0.05 if state.checkpoint else 1.0  # a checkpoint postpones rounds
-        if time.perf_counter() - begin_s > limit_s:
+        if time.perf_counter() - begin_s > 1.0:
             return
         time.sleep(0.001)
 
@@ -188,16 +187,10 @@ def test_an_invalid_payload_stops_all_ranks_and_its_receiver_names_the_sender(mo
     assert "rank 2 has sent a scale that is not finite" in str(errors[0])
 
 
-@also_on_devices(is_large=[True])
-@pytest.mark.parametrize("is_large", [False, True])
 @pytest.mark.slow
-def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypatch, is_large):
-    monkeypatch.setattr(
-        "lasgd.library.checkpoint.saving.MAX_COPIED_BYTES", 0 if is_large else 2**30
-    )
-
+def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense):
     def crash(rank: int, averaging: lasgd.Averaging) -> None:
-        if averaging.runtime.loop_state.milestones.durable_checkpoint:
+        if averaging.progress > 0.1:
             raise KeyError
 
     options = {"run": tmp_path, "config": {"checkpoints": 50}, "samples": 50 * RANKS * 15}
@@ -209,19 +202,3 @@ def test_a_crashed_run_resumes_without_sending_weights(tmp_path, dense, monkeypa
     resumed = raise_any(train(models, lambda _, averaging: averaging.stop(), **options))
     assert resumed[0].runtime.run_state.resumed_samples > 0
     assert max(dense) < 3000
-
-
-@pytest.mark.parametrize("buffers", [False, True])
-def test_later_rounds_do_not_change_a_state_that_has_been_taken(buffers):
-    """A tensor that changes while it is saved makes the checkpoint unreadable."""
-    means = {}
-
-    def take_state(rank: int, averaging: lasgd.Averaging) -> None:
-        if rank not in means:
-            mean = averaging.state_dict(buffers=buffers)["latest_mean"]
-            means[rank] = mean, mean.clone()
-
-    raise_any(train([create_model() for _ in range(RANKS)], take_state))
-    assert len(means) == RANKS
-    for mean, original in means.values():
-        assert torch.equal(mean, original)

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import lasgd
-from helpers import LIMIT_S, raise_any, train_step, values, wait_all
+from helpers import LIMIT_S, raise_any, train_step, values, wait_all, write_state
 from lasgd.library.checkpoint.transfer import wait_newest
 from lasgd.library.common.transfer_progress import TransferProgress
 from lasgd.library.communication.network.messenger import LinkStatus
@@ -152,14 +152,12 @@ def test_ranks_with_equal_weights_start_after_exchanging_precisions_and_digests(
 
 
 def test_a_checkpoint_travels_without_the_weights_that_the_receiver_has(received, tmp_path):
-    saved, path = adapted_model(0, 0), tmp_path / "model.pt"
-    torch.save(saved.state_dict(), path)
-    models = [saved, adapted_model(0, 1), adapted_model(1, 1)]
+    models = [adapted_model(0, 0), adapted_model(0, 1), adapted_model(1, 1)]
+    path = write_state(tmp_path / "0", 1, models[0].state_dict())
 
     def rank(group: lasgd.RankGroup):
-        return wait_newest(
-            group, None if group.rank else (1, path), tmp_path, LIMIT_S, [models[group.rank]]
-        )
+        known = models[group.rank].state_dict().values()
+        return wait_newest(group, tmp_path / str(group.rank), known, LIMIT_S, print).path
 
     assert {copy.read_bytes() for copy in on_all_ranks(3, rank)} == {path.read_bytes()}
     assert 0 < received[1] < 5000 and received[2] == path.stat().st_size
@@ -187,7 +185,7 @@ def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_r
         return on_all_ranks(2, rank)
 
     first, _ = launch("aa", [adapted_model(0, 0), adapted_model(0, 0)], steps=3)
-    # rank 1 has its shard, or else the frozen weights
+    # rank 1 has the checkpoint, or else the frozen weights
     for folders, base_seed in (("aa", 1), ("ab", 0)):
         _, resumed = launch(folders, [adapted_model(2, 2), adapted_model(base_seed, 1)], steps=0)
         assert torch.equal(resumed[:300_000], first[:300_000])

@@ -19,8 +19,7 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, train_step, values
-from lasgd.library.checkpoint import selection
-from lasgd.library.checkpoint.received import load_received
+from lasgd.library.checkpoint import transfer
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.network.secret import Secret
@@ -32,7 +31,7 @@ from lasgd.library.core.algorithm_requests import FailedResponse
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.run_files import CheckpointedRunFiles
-from lasgd.library.runtime.membership import broadcast, initial_sync
+from lasgd.library.runtime.membership import broadcast
 from lasgd.library.runtime.membership.forwarding import wait_forwarded
 from lasgd.library.runtime.membership.frozen_weights import _wait_responsive
 from lasgd.library.runtime.membership.manager import MembershipManager
@@ -291,7 +290,7 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
         if self._group.rank != 1 or self._run_state.round != 10 or events:
             return mean
         events.append("missed")
-        self._run_state.membership.require_change()
+        self._run_state.membership.change_due = True
         return FailedResponse(PeerError("the round has failed on this rank only"))
 
     def poisoning(self, *arguments):
@@ -408,7 +407,7 @@ def test_a_checkpoint_comes_from_another_rank_if_its_sender_is_lost(monkeypatch,
     )
     assert (
         sum(sizes)
-        < next((tmp_path / "0").rglob("rank-*.pt")).stat().st_size + 2 * broadcast.PIECE_BYTES
+        < next((tmp_path / "0").rglob("0*.safetensors")).stat().st_size + 2 * broadcast.PIECE_BYTES
     )
 
 
@@ -426,7 +425,7 @@ def lose_rank_before(monkeypatch, rank: int, exchange: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("exchange", ["attempt", "shards"])
+@pytest.mark.parametrize("exchange", ["start", "checkpoint"])
 def test_a_run_resumes_without_a_rank_that_is_lost_before_the_checkpoints_are_listed(
     monkeypatch, saved_folder, exchange
 ):
@@ -442,12 +441,12 @@ def test_a_run_resumes_without_a_rank_that_is_lost_before_the_checkpoints_are_li
 def test_a_run_does_not_start_anew_without_a_rank_that_may_have_had_the_only_checkpoint(
     monkeypatch, saved_folder
 ):
-    lose_rank_before(monkeypatch, 0, "attempt")
+    lose_rank_before(monkeypatch, 0, "checkpoint")
     with elastic_run(monkeypatch, 2) as run:
         run.start(0, run=saved_folder)
         [survivor] = run.start(0, run=saved_folder.with_name("empty"))
         survivor.join(LIMIT_S)
-        assert "lost rank 0, which may have had the only checkpoint" in str(survivor.error)
+        assert "the only rank that had one was lost" in str(survivor.error)
 
 
 @pytest.mark.slow
@@ -465,7 +464,7 @@ def test_a_new_run_with_a_folder_survives_a_rank_that_is_lost_at_the_end_of_atta
 def test_a_rank_that_is_evicted_at_the_end_of_attach_returns_to_a_new_run(monkeypatch, tmp_path):
     wait_resumed = CheckpointedRunFiles.wait_resumed
 
-    def delayed(files, runtime, must_resume):
+    def delayed(files, runtime):
         if runtime.rank == 1:
             first = run.ranks[0]
             wait_until(lambda: first.group.rendezvous.has_model, "the weights are synchronized")
@@ -474,7 +473,7 @@ def test_a_rank_that_is_evicted_at_the_end_of_attach_returns_to_a_new_run(monkey
                 first.group.abort()
                 first.wait_training()
             runtime.group.abort()
-        return wait_resumed(files, runtime, must_resume)
+        return wait_resumed(files, runtime)
 
     monkeypatch.setattr(CheckpointedRunFiles, "wait_resumed", delayed)
     with elastic_run(monkeypatch, 2) as run:
@@ -494,17 +493,17 @@ def resume_with_an_interruption(monkeypatch, run: Run, folder, meanwhile) -> lis
     """Starts a rank with a checkpoint, and one that loses its connection while loading a copy."""
 
     def interrupted(path):
-        monkeypatch.setattr(selection, "load_received", load_received)
         meanwhile()
         run.ranks[1].group.abort()
-        return load_received(path)
+        return read_checkpoint(path)
 
-    monkeypatch.setattr(selection, "load_received", interrupted)
+    read_checkpoint = transfer.read_checkpoint
+    monkeypatch.setattr(transfer, "read_checkpoint", interrupted)
     return run.start(0, run=folder) + run.start(0, run=folder.with_name("empty"))
 
 
 @pytest.mark.slow
-def test_a_rank_that_returns_after_the_others_have_resumed_fails_and_holds_nobody_up(
+def test_a_rank_that_returns_after_the_others_have_resumed_continues_with_them(
     monkeypatch, saved_folder
 ):
     def resume_alone() -> None:
@@ -515,29 +514,7 @@ def test_a_rank_that_returns_after_the_others_have_resumed_fails_and_holds_nobod
 
     with elastic_run(monkeypatch, 2) as run:
         first, late = resume_with_an_interruption(monkeypatch, run, saved_folder, resume_alone)
-        late.join(LIMIT_S)
-        assert "have resumed without it" in str(late.error)
-        first.wait_training()
-        assert first.averaging.runtime.run_state.resumed_samples > 0
-        run.finish(lost=1)
-
-
-@pytest.mark.slow
-def test_a_rank_that_joins_ranks_that_are_still_resuming_fails_and_holds_nobody_up(
-    monkeypatch, saved_folder
-):
-    # Like a rank without frozen weights, it asks to join before the others have begun training.
-    monkeypatch.setattr(initial_sync, "wait_frozen_weights", lambda *_: None)
-
-    def join() -> None:
-        # A heartbeat must first have told the lighthouse that the run has begun.
-        wait_until(lambda: run.service._has_model, "the run has begun")
-        run.start(0, run=saved_folder.with_name("new"))
-        wait_until(lambda: run.ranks[0].group.rendezvous.is_change_requested, "it asks to join")
-
-    with elastic_run(monkeypatch, 2) as run:
-        for rank in resume_with_an_interruption(monkeypatch, run, saved_folder, join):
-            rank.wait_training()
-        run.ranks[2].join(LIMIT_S)
-        assert "still resuming" in str(run.ranks[2].error)
-        run.finish(lost=1)
+        late.wait_training()
+        wait_until(lambda: first.averaging.world_size == 2, "it has returned")
+        for rank in run.finish():
+            assert rank.averaging.runtime.run_state.resumed_samples > 0

@@ -7,15 +7,17 @@ import logging
 import math
 import time
 import warnings
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Any, TypedDict, TypeVar
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.protocol import Count
+from lasgd.library.core.ranges import count
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.runtime.data.repeated_loader import RepeatedLoader
 from lasgd.library.runtime.data.sampler import ElasticSampler, find_sampler
-from lasgd.library.runtime.data.shared_data import SharedData
+from lasgd.library.runtime.data.shared_data import DataPosition, SharedData
 
 Batch = TypeVar("Batch")
 
@@ -25,6 +27,13 @@ WARN_AFTER_BATCHES = 256
 POLL_INTERVAL_S = 0.002
 """How often a rank that has trained on all its samples checks whether the run has ended or has more
 for it."""
+
+
+class LoopPosition(TypedDict):
+    """What a checkpoint stores of the training loop."""
+
+    epochs_done: Count
+    data: DataPosition | None  # None unless the ranks share a dataset
 
 
 class BatchIterator:
@@ -105,18 +114,22 @@ class BatchIterator:
 
     # Checkpoints
 
-    def state(self) -> dict[str, Any]:
-        """Returns the number of completed epochs and the position in the data, for a checkpoint."""
-        position = self.shared.state() if self.shared else {}
-        return self.epoch_state() | {"position": position}
+    def position(self) -> tuple[int, LoopPosition]:
+        """Returns the samples that the run has trained on, and where its loop is."""
+        data = self.shared.state() if self.shared else None
+        # The position also has this rank's samples since the latest round.
+        samples = self._run_state.samples if data is None else count(data["trained"])
+        return samples, {"epochs_done": self._epochs_done, "data": data}
 
-    def epoch_state(self) -> dict[str, Any]:
-        """Returns the number of completed epochs, and whether the next one has begun."""
-        return {"epochs_done": self._epochs_done, "is_within_epoch": self._is_within_epoch}
+    def resume(self, position: LoopPosition) -> None:
+        """Continues from a `position`, which must be equal on all ranks, before the first batch."""
+        self.resume_epochs(position)
+        if self.shared is not None:
+            self.shared.load_state(position["data"])
 
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        """Restores the number of completed epochs."""
-        self._epochs_done = self._resumed_epochs = state["epochs_done"]
+    def resume_epochs(self, position: LoopPosition) -> None:
+        """Skips the completed epochs of a `position`."""
+        self._epochs_done = self._resumed_epochs = position["epochs_done"]
 
     # Epochs
 

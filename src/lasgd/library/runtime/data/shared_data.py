@@ -11,11 +11,12 @@ import math
 import threading
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from torch.utils.data import DataLoader
 
 from lasgd.library.common.errors import ConfigurationError, DataError, format_count
+from lasgd.library.common.protocol import Count
 from lasgd.library.core.ranges import Ranges, count, subtract, union
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import SharedRunState
@@ -32,6 +33,14 @@ class BatchSplit(NamedTuple):
     ranks: int = 1
     wait_first: Callable[[str, Any], Any] = lambda topic, value: value
     """Returns the value of local rank 0, for a topic and this rank's value. Collective."""
+
+
+class DataPosition(TypedDict):
+    """What a checkpoint stores of a shared dataset."""
+
+    size: Count
+    seed: int
+    trained: list[tuple[Count, Count]]
 
 
 class SharedData:
@@ -57,7 +66,7 @@ class SharedData:
         self._run_state = run_state
         self._counters = counters
         self._batch_sizes = batch_sizes
-        self._position: Mapping[str, Any] = {}  # from a checkpoint, or of the latest loader
+        self._position: DataPosition | None = None  # from a checkpoint, or of the latest loader
         self._draw_size = 1  # the positions per batch, of all ranks of a node together
         self._min_draw_size = 1  # the loader drops a smaller one
         self._yielded = 0  # the samples that the loop has received since the latest optimizer step
@@ -94,7 +103,7 @@ class SharedData:
                 )
                 self._run_state.share_dataset(schedule)
             self.cursor = SampleCursor(self._counters, self._latest_schedule, self._agree_on_node)
-        self._position = {"size": sampler.size, "seed": sampler.seed}
+        self._position = {"size": sampler.size, "seed": sampler.seed, "trained": []}
         self._draw_size = batch_size_of(loader) * self._split.ranks
         self._min_draw_size = self._draw_size if loader.drop_last else 1
         self.cursor.expect_step(self._draw_size)
@@ -207,17 +216,17 @@ class SharedData:
 
     # Checkpoints
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> DataPosition | None:
         """Returns the dataset's size and seed and the trained positions, which fit into JSON.
 
         These are the positions of all ranks as of the latest round, and this rank's since then.
         """
-        if self.cursor is None:
-            return dict(self._position)  # nothing has been trained on since the run was resumed
+        if self.cursor is None or self._position is None:
+            return self._position  # nothing has been trained on since the run was resumed
         trained = union(self._latest_schedule().trained + self.cursor.trained)
-        return {**self._position, "trained": [[begin, end] for begin, end in trained]}
+        return {**self._position, "trained": list(trained)}
 
-    def load_state(self, state: Mapping[str, Any]) -> None:
+    def load_state(self, state: DataPosition | None) -> None:
         """Restores a result of `state` before the first batch. It must be equal on all ranks."""
         self._position = state
 
@@ -226,6 +235,8 @@ class SharedData:
 
         Without a record of them, they are the first ones.
         """
-        trained = union(self._position.get("trained", [(0, self._run_state.samples)]))
+        trained = union([(0, self._run_state.samples)])
+        if self._position is not None:
+            trained = union(self._position["trained"])
         beyond_budget: Any = (self._run_state.budget.samples or math.inf, math.inf)
         return subtract(trained, (beyond_budget,))

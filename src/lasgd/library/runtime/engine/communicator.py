@@ -44,13 +44,6 @@ MIN_LOOP_END_S = 2.0
 MAX_LOOP_END_S = 5.0
 """The limits of that wait."""
 
-CHECKPOINT_STEPS = 2
-"""The training thread saves a checkpoint within this many local steps after it has become due."""
-
-MIN_STEP_POLL_S = 0.001
-MAX_STEP_POLL_S = 1.0
-"""The limits of the interval at which this thread checks whether those steps have been taken."""
-
 
 class Communicator(BackgroundComponent):
     """The background thread that performs all averaging rounds of one rank.
@@ -89,7 +82,6 @@ class Communicator(BackgroundComponent):
         self._rounds = rounds
         self._membership = membership
         self._is_first_round = True
-        self._seen_checkpoint = 0  # the newest checkpoint that was due before the previous round
 
     def close(self) -> None:
         """Asks the background thread to exit as soon as possible. The training thread calls it."""
@@ -138,16 +130,14 @@ class Communicator(BackgroundComponent):
         is then StopResponse, which makes the coroutine return.
         """
         if self._is_first_round:
-            # Until training begins, the script may still load a checkpoint into the model.
+            # Until training begins, the script may still load weights into the model.
             self._wait_begun()
             self._is_first_round = False
-            self._seen_checkpoint = self._run_state.checkpoint
         if self._lifecycle.failure is not None:  # `close` needs no check: it ends the sleep below
             return StopResponse()
 
         due_at_s = self._rounds.schedule(pause_s)
         self._closing.wait(max(0.0, due_at_s - time.perf_counter()))
-        self._wait_checkpoint_saved()
         if not self._is_active():
             return StopResponse()
 
@@ -157,29 +147,6 @@ class Communicator(BackgroundComponent):
         if not self._is_active():
             return StopResponse()
         return None
-
-    def _wait_checkpoint_saved(self) -> None:
-        """Postpones a sparse round until the training thread has saved a checkpoint that is due.
-
-        A sparse round sends only the largest changes, because the link is slow. If every rank saves
-        its shard of the checkpoint with the same latest mean, resuming need not send that mean.
-        """
-        is_newly_due = self._run_state.checkpoint > self._seen_checkpoint
-        self._seen_checkpoint = self._run_state.checkpoint
-        if not is_newly_due or self._run_state.wire != "sparse":
-            return
-        if self._context.group.is_elastic:  # one rank saves for all
-            return
-
-        counters = self._context.replica.counters
-        last_step = counters.local_steps + CHECKPOINT_STEPS
-        deadline_s = time.perf_counter() + self._max_delay_s
-        while counters.local_steps < last_step and not counters.has_left:
-            if time.perf_counter() >= deadline_s:
-                return
-            poll_s = min(MAX_STEP_POLL_S, max(MIN_STEP_POLL_S, counters.step_s / 4))
-            if self._closing.wait(poll_s):
-                return
 
     def _wait_last_step(self) -> None:
         """Waits for the training loop to end, so that the final average includes its last step."""

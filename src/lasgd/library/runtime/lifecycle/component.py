@@ -33,7 +33,7 @@ class RuntimeComponent:
     def start(self) -> None:
         """Called when the training loop starts.
 
-        A checkpoint may still be loaded, so the model must not be read yet.
+        The script may still load weights, so the model must not be read yet.
         """
 
     def begin(self) -> None:

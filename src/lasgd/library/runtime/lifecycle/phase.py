@@ -62,7 +62,6 @@ class RunLifecycle:
         self.raised_failure: LasgdError | None = None
         """The stored error, once it has been raised on the training thread; None until then."""
         self._on_failure: Callable[[], None] = lambda: None
-        self._before_raising: Callable[[], None] = lambda: None
         self._rank = rank
         self._run_state = run_state
         self.phase = LifecyclePhase.READY
@@ -72,10 +71,6 @@ class RunLifecycle:
     def call_on_failure(self, callback: Callable[[], None]) -> None:
         """Has the first thread that fails call `callback`, to wake up threads that are blocked."""
         self._on_failure = callback
-
-    def call_before_raising(self, callback: Callable[[], None]) -> None:
-        """Has the training thread call `callback` before it first raises the failure."""
-        self._before_raising = callback
 
     @property
     def where(self) -> str:
@@ -131,5 +126,4 @@ class RunLifecycle:
             return
         if self.raised_failure is None:
             self.raised_failure = self.failure
-            self._before_raising()
         raise self.failure

@@ -11,7 +11,7 @@ import json
 import logging
 import math
 import zlib
-from collections.abc import Container, Hashable, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Mapping, Sequence
 from typing import Annotated, Any, NamedTuple
 
 from msgspec import Meta
@@ -64,14 +64,16 @@ def wait_initial_sync(
     layout: FlatLayout,
     timeout_s: float,
     has_checkpoint: bool = False,
-) -> tuple[dict[int, int], bool]:
+    wait_checkpoint: Callable[[], None] = lambda: None,
+) -> dict[int, int]:
     """Compares settings and models, and gives every rank the lowest rank's tensors.
 
     A joining rank gets only the tensors that are not averaged.
 
-    Returns each rank's `batch_size`, and whether any rank `has_checkpoint`. In that case no tensors
-    are sent, and the caller must load the checkpoint. Raises the same ConfigurationError on all
-    ranks if they disagree, and PeerError if one is missing.
+    If any rank `has_checkpoint`, all call `wait_checkpoint` instead of receiving tensors.
+
+    Returns each rank's `batch_size`. Raises the same ConfigurationError on all ranks if they
+    disagree, and PeerError if one is missing.
     """
     others = _named_not_averaged(model, layout)
     not_averaged = [describe_tensor(name, tensor) for name, tensor in others.items()]
@@ -83,13 +85,13 @@ def wait_initial_sync(
     def wait_compared() -> dict[int, int]:
         return compare_details(group, group.wait_exchange("settings", details, timeout_s))
 
-    def synchronize() -> tuple[dict[int, int], bool]:
-        nonlocal target
+    def synchronize() -> dict[int, int]:
+        nonlocal target, has_checkpoint
         # Each attempt checks this, because the others may have begun training after a failed one.
         if group.is_joining:
             batch_sizes = wait_compared()
             wait_frozen_weights(group, sent_to_joining_ranks(model, layout), timeout_s)
-            return batch_sizes, False
+            return batch_sizes
 
         group.rendezvous.share_startup_value("settings", details)  # for ranks that join later
         if has_checkpoint:
@@ -105,14 +107,16 @@ def wait_initial_sync(
             wait_compared()  # raises an error that names the difference
 
         all_weights = [summary.weights for summary in summaries]
-        resumes = None in all_weights
-        if not resumes:
+        if None in all_weights:
+            has_checkpoint = True  # a further attempt must not start anew if its owner is lost
+            wait_checkpoint()
+        else:
             source = _choose_source(group, summaries)
             if len(set(all_weights)) > 1:
                 target = all_weights[source]
                 wait_copied(group, pieces, group.members[source], "the initial weights", timeout_s)
         batch_sizes = [summary.batch_size for summary in summaries]
-        return dict(zip(group.members, batch_sizes, strict=True)), resumes
+        return dict(zip(group.members, batch_sizes, strict=True))
 
     return group.wait_retrying(synchronize, timeout_s)
 
@@ -192,7 +196,7 @@ def _check_equal_settings(
         if actual.get(key) == expected.get(key):
             continue
         remedy = "Start all ranks with the same settings"
-        if key.startswith("checkpoint"):
+        if key == "run":
             remedy += ", and pass `run` to `attach` on all of them or on none"
         raise ConfigurationError(
             f"ranks disagree on {key}: rank {first_rank} has {expected.get(key)!r}, rank {rank} "

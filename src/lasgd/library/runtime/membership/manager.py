@@ -63,9 +63,6 @@ from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 EXCHANGE_TIMEOUT_S = 10.0
 """The timeout of the small collectives between rounds, in an elastic run."""
 
-_RESUMING = b"resuming"
-"""A rank that is still loading a checkpoint sends this in place of a `MemberReport`."""
-
 
 class MemberReport(NamedTuple):
     """What each member sends to all others after a membership change.
@@ -242,13 +239,6 @@ class MembershipManager:
         own_state = encode(run_state.state_dict())
         own_report = _encode_report(self._own_report(final_offset, len(own_state)))
         payloads = group.wait_exchange("member status", own_report, EXCHANGE_TIMEOUT_S)
-        if _RESUMING in payloads:  # `wait_resuming_together` explains who leaves
-            if self._generation:
-                group.abort()  # so that this rank continues with the next generation
-            raise PeerError(
-                f"rank {group.rank} cannot join, because other ranks are still resuming from a "
-                "checkpoint. Start it again when they are training"
-            )
         reports = decode_reports(payloads, group.members)
 
         transition = plan_transition([report.status for report in reports])
@@ -344,8 +334,6 @@ class MembershipManager:
         counters = self._replica.counters
         self._run_state.load_state_dict(state)
         self._departure.restart()
-        # The durable checkpoint is the minimum over all ranks, which this rank must not hold back.
-        counters.record_checkpoint(self._run_state.checkpoint)
         is_new = not self._generation
         if is_new:  # its clock starts at the time that the run has reached
             counters.continue_clock(self._run_state.elapsed_s)
@@ -423,27 +411,6 @@ def _plan_mean_transfer(
 def _encode_report(report: MemberReport) -> bytes:
     status, *other_fields = report
     return encode([asdict(status), *other_fields])
-
-
-def wait_resuming_together(group: RankGroup) -> None:
-    """Checks that all members of a new generation are loading a checkpoint, as this rank is.
-
-    Collective. Any other member is waiting for reports instead, so one side must leave: this rank
-    if the others are training, and otherwise the ranks that are joining. Raises PeerError then.
-    """
-    payloads = group.wait_exchange("member status", _RESUMING, EXCHANGE_TIMEOUT_S)
-    reports = []
-    for rank, payload in zip(group.members, payloads, strict=True):
-        if payload != _RESUMING:
-            reports += decode_reports([payload], [rank])
-    if any(report.status.generation for report in reports):
-        group.leave()
-        raise PeerError(
-            f"rank {group.rank} was disconnected while it loaded the checkpoint, and the other "
-            "ranks have resumed without it. Start it again to join them"
-        )
-    if reports:
-        raise PeerError("a rank has tried to join while the others were resuming")
 
 
 def decode_reports(payloads: Sequence[bytes], members: Sequence[int]) -> list[MemberReport]:

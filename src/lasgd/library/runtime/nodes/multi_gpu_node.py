@@ -96,7 +96,7 @@ class MultiGpuNode:
             raise ConfigurationError(
                 "the ranks of this node are at different points of the script: "
                 f"{', '.join(topics)}. They must take the same steps, use equal loaders, and all "
-                "call mean_weights, load_state_dict and a Checkpointer"
+                "call mean_weights and register_state"
             )
         return list(values)
 

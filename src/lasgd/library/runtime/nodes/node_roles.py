@@ -67,6 +67,10 @@ class NodeRank(Role):
         """Returns the JSON-serializable `value` of local rank 0."""
         return self.node.wait_first(topic, value)
 
+    def wait_loaded(self) -> None:
+        """Updates the leader's copy of a sharded model."""
+        self.weights.wait_collected()
+
     def rank_in(self, group: RankGroup) -> int:
         """Returns the rank of this process. The node is a member under that of its leader."""
         return self.node.rank

@@ -4,7 +4,7 @@ These ranks train synchronously, so one that left the loop early would block the
 DDP their weights and hyperparameters must stay equal. They therefore exchange their status at step
 boundaries:
 
-    progress, members, checkpoints, the end    take effect when local rank 0 has announced them
+    progress, members, the end                 take effect when local rank 0 has announced them
     corrections                                are applied by the leader, which distributes them
     requests to stop or leave                  count if any rank makes them
     recovery from divergence                   resets all optimizers of the node in the same step

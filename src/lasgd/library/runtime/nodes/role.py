@@ -60,6 +60,9 @@ class Role:
         """Returns the JSON-serializable `value` of local rank 0."""
         return value
 
+    def wait_loaded(self) -> None:
+        """Updates `averaged` after all ranks have loaded a checkpoint into `module`."""
+
     def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the object that synchronizes the training loop with the results of rounds."""
         return LoopSync(context, reset_optimizers)
