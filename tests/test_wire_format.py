@@ -35,7 +35,7 @@ HOW_TO_RAISE = (
     "raise PROTOCOL_VERSION in src/lasgd/library/common/protocol.py by one, then run `python "
     "tests/test_wire_format.py`"
 )
-ENCODED_SAMPLES = ("packets", "codecs", "latest_mean", "point_to_point", "weights")
+ENCODED_SAMPLES = ("packets", "codecs", "point_to_point", "weights")
 """The fuzz targets whose seeds are binary, and come from the real encoders."""
 
 

@@ -41,7 +41,7 @@ import lasgd
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.rendezvous.torchrun import wait_transport
 from lasgd.library.runtime.averaging import Averaging
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.resnet50 import parameter_bytes, seeded_resnet50
@@ -237,7 +237,10 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         optimizer.param_groups[0]["momentum"] = 0.0
         optimizer.state.clear()
 
-    group = GlooTransport(dist.FileStore(f"{folder}/store", RANKS), rank, RANKS, 120.0)
+    store = dist.FileStore(f"{folder}/store", RANKS)
+    os.environ["LOCAL_WORLD_SIZE"] = str(RANKS)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=RANKS)
+    group = wait_transport(120.0)
     averaging = lasgd.attach(
         *(model, optimizer),
         samples=10**12,

@@ -20,7 +20,6 @@ import itertools
 import os
 import random
 import socket
-import struct
 import subprocess
 import sys
 import tempfile
@@ -106,18 +105,19 @@ def attack(run: psutil.Process, attempts: int) -> dict[str, float]:
     store, secret = read_store_config(run)
     proxy = RecordingProxy(store)
     rank = StoreClient(proxy.address, secret)
-    rank.request("add", b"replayed", struct.pack("<q", 1), timeout_s=30)
+    rank.request("set", b"replayed", b"1", timeout_s=30)
     replay = raw_attack(proxy.recording)
+    rank.request("set", b"replayed", b"0", timeout_s=30)
     kinds = itertools.cycle([*ATTEMPTS.items(), ("replays a rank's traffic", replay)])
     endpoints, choices = listening_addresses(run), random.Random(0)
     successes = dict.fromkeys([*ATTEMPTS, "replays a rank's traffic"], 0.0)
     for number in range(attempts):
         what, attempt = next(kinds)
         successes[what] += attempt(store if number % 3 == 0 else choices.choice(endpoints))
-    [count] = rank.request("add", b"replayed", struct.pack("<q", 0), timeout_s=30)
+    [count] = rank.request("get", b"replayed", timeout_s=30)
     [is_written] = rank.request("check", b"attacker", timeout_s=30)
     rank.close()
-    successes["replays a rank's traffic"] += int(count) - 1
+    successes["replays a rank's traffic"] += int(count)
     successes["writes without a key"] += is_written == b"1"
     return successes
 

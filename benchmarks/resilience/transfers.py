@@ -133,7 +133,7 @@ def measure_joins(folder: Path, report: Report, seed: int) -> None:
         (folder / "stop").touch()
         run.wait_finished()
     results = [json.loads(path.read_text()) for path in sorted(folder.glob("result-*"))]
-    times_s, wires = zip(*results[0][1], strict=True)
+    times_s = [time_s for time_s, _ in results[0][1]]
 
     def rate(from_s: float, to_s: float) -> float:
         return sum(from_s <= at_s < to_s for at_s in times_s) / (to_s - from_s)
@@ -176,7 +176,6 @@ def measure_joins(folder: Path, report: Report, seed: int) -> None:
             at_most=1.25,
         )
     )
-    report.add(Bar("all rounds are int8", set(wires) == {"int8"}))
     report.add(
         Bar(
             "four ranks end with one model and reference",

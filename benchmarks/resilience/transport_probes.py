@@ -137,7 +137,6 @@ def _time_transfers(transport: str, load: str, megabytes: int, repeats: int, wri
     group = lasgd.connect(lasgd.AveragingConfig(transport=transport))
     vector = torch.zeros(megabytes * 10**6 // 4)
     operations = {
-        "broadcast": (megabytes, lambda: group.wait_broadcast(vector, group.members[0], 60.0)),
         "all-reduce": (2 * megabytes, lambda: group.wait_all_reduce(torch.zeros(1), vector, 60.0)),
     }
 

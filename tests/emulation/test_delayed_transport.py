@@ -47,10 +47,6 @@ class FakeTransport:
         self.bytes_sent += 100
         return times
 
-    def wait_broadcast(self, tensor, source, timeout_s):
-        self._collective("broadcast", source, timeout_s)
-        tensor.fill_(7)
-
     def wait_exchange(self, topic, value, timeout_s):
         self._collective("exchange", topic, timeout_s)
         return [value] * 4
@@ -96,14 +92,12 @@ def test_results_and_arguments_pass_through():
     group, inner, _ = padded(latency_s=1 / 6)
     header, vector = torch.ones(4, 6, dtype=torch.float64), torch.ones(1000)
     group.wait_all_reduce(header, vector, 12.0)
-    group.wait_broadcast(vector[:3], 2, 13.0)
     assert group.wait_exchange("hello", b"x", 14.0) == [b"x"] * 4
     group.leave("because")
-    assert vector.tolist() == [7.0] * 3 + [4.0] * 997
+    assert vector.tolist() == [4.0] * 1000
     assert header.eq(4).all()
     assert inner.calls == [
         ("all_reduce", 12.0),
-        ("broadcast", 2, 13.0),
         ("exchange", "hello", 14.0),
         ("leave", "because"),
     ]
@@ -139,13 +133,6 @@ def test_the_header_arrives_as_it_did_and_the_vector_after_its_padding():
     )
 
 
-def test_a_broadcast_pays_for_the_link():
-    group, _, clock = padded(bandwidth_bytes_per_s=1000.0, latency_s=0.01)
-    begun_s = clock()
-    group.wait_broadcast(torch.zeros(1000), 0, TIMEOUT_S)
-    assert clock() - begun_s == pytest.approx(2 * 0.01 + 4.0)
-
-
 def test_a_round_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error():
     group, _, clock = padded(inner_s=0.5, latency_s=5 / 6)
     begun_s = clock()
@@ -154,12 +141,6 @@ def test_a_round_longer_than_the_timeout_ends_at_the_timeout_with_a_peer_error()
     ):
         group.wait_all_reduce(HEADER.clone(), torch.zeros(1000), 2.0)
     assert clock() - begun_s == pytest.approx(2.0)
-
-
-def test_a_broadcast_longer_than_the_timeout_is_a_peer_error_too():
-    group, _, _ = padded(bandwidth_bytes_per_s=125.0)
-    with pytest.raises(PeerError, match="broadcast"):
-        group.wait_broadcast(torch.zeros(1000), 0, 2.0)
 
 
 def test_an_error_of_the_wrapped_group_comes_at_once():

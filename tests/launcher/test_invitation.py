@@ -259,10 +259,10 @@ def test_a_machine_joins_through_the_proxy_in_all_proxy_and_names_one_that_fails
         invitation = lighthouse.local._replace(address="first.invalid:1")
         invitation.wait_checked()
         with closing(StoreClient(invitation.address, invitation.secret)) as client:
-            assert client.request("count", timeout_s=60) == [b"0"]
+            assert client.request("check", b"key", timeout_s=60) == [b"0"]
         # The processes of the first machine connect directly.
         with closing(StoreClient(lighthouse.local.address, invitation.secret)) as client:
-            client.request("count", timeout_s=60)
+            client.request("check", b"key", timeout_s=60)
         assert set(requests) == {b"first.invalid"}
 
         assert "refuses to connect to 127.0.0.1:9" in refusal(capsys, "run", "--join", TEXT, "env")

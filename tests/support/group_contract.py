@@ -201,15 +201,6 @@ class GroupContract:
         assert raise_any(self.on_all(3, body)) == [2 * 2 * 24 // 3 + 2 * 200] * 3
 
     @pytest.mark.parametrize("world_size", [1, 2, 3])
-    def test_a_broadcast_gives_all_the_sources_bytes(self, world_size):
-        def body(group: Transport):
-            tensor = torch.full((10,), group.rank, dtype=torch.uint8)
-            group.wait_broadcast(tensor, world_size - 1, LIMIT_S)
-            return tensor.tolist()
-
-        assert raise_any(self.on_all(world_size, body)) == [[world_size - 1] * 10] * world_size
-
-    @pytest.mark.parametrize("world_size", [1, 2, 3])
     def test_an_exchange_gives_all_every_value_in_the_order_of_ranks(self, world_size):
         def body(group: Transport):
             first = group.wait_exchange("first", b"%d" % group.rank, LIMIT_S)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 
 from lasgd.library.communication.network.messenger import Messenger
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.communication.transport.peers import Peers
 
 SECRET = Secret.generate()
 UNREACHABLE = "127.0.0.1:1"
@@ -25,3 +27,21 @@ def messengers(count: int, is_relayed: bool = False) -> Iterator[list[Messenger]
         for messenger in created:
             stack.callback(messenger.close, flush=False)
         yield created
+
+
+def peers_of(created: list[Messenger], owns_messenger: bool = False) -> list[Peers]:
+    contacts = [messenger.contact for messenger in created]
+    return [Peers(each, contacts, "run", owns_messenger=owns_messenger) for each in created]
+
+
+def skip_gloo_on_windows() -> None:
+    if sys.platform == "win32":
+        import pytest
+
+        pytest.skip("Gloo is unreliable on Windows")
+
+
+def local_peers(count: int) -> list[Peers]:
+    """Returns ranks that connect directly, and close their messengers when they leave."""
+    skip_gloo_on_windows()
+    return peers_of([Messenger(SECRET, "127.0.0.1") for _ in range(count)], owns_messenger=True)

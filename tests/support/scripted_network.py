@@ -222,12 +222,6 @@ class ScriptedTransport:
         self.bytes_sent += (self.world_size - 1) * piece.nbytes
         return time.perf_counter()
 
-    def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Copies the tensor of rank `source` to all ranks."""
-        tensor.copy_(
-            self._wait("broadcast", lambda values: values[source], tensor.clone(), timeout_s)
-        )
-
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         """All-gathers one byte string per rank and returns them in rank order."""
         return list(self._wait(topic, lambda values: values.values(), value, timeout_s))
@@ -235,10 +229,6 @@ class ScriptedTransport:
     def wait_p2p(self, timeout_s: float) -> ScriptedP2PTransport:
         """Returns this rank's point-to-point transport."""
         return ScriptedP2PTransport(self._network, self.rank)
-
-    def publish(self, topic: str, value: bytes, timeout_s: float) -> NoReturn:
-        """Raises ConfigurationError, because only an elastic rendezvous publishes values."""
-        raise ConfigurationError("the scripted transport does not support elastic runs")
 
     def wait_gradient_group(self, timeout_s: float) -> NoReturn:
         """Raises ConfigurationError, because DDP needs a real process group."""

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-import torch.distributed as dist
-
+from lasgd.library.communication.network.messenger import Messenger
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from messengers import SECRET, peers_of, skip_gloo_on_windows
 
 Result = TypeVar("Result")
 
 START_TIMEOUT_S = 60.0
 TIMEOUT_S = 300.0
-
-_runs = itertools.count()
 
 
 def run_ranks(world_size: int, body: Callable[[int, GlooTransport], Result]) -> list[Result]:
@@ -25,15 +22,15 @@ def run_ranks(world_size: int, body: Callable[[int, GlooTransport], Result]) -> 
     Returns the results in rank order. Raises the first error of any rank, or RuntimeError on a
     timeout.
     """
-    store, prefix = dist.HashStore(), f"run-{next(_runs)}"
+    skip_gloo_on_windows()
+    messengers = [Messenger(SECRET, "127.0.0.1") for _ in range(world_size)]
+    peers = peers_of(messengers)
     results: dict[int, Result] = {}
     errors: list[BaseException] = []
 
     def rank_main(rank: int) -> None:
         try:
-            group = GlooTransport(
-                dist.PrefixStore(prefix, store), rank, world_size, START_TIMEOUT_S
-            )
+            group = GlooTransport(peers[rank], START_TIMEOUT_S)
             try:
                 results[rank] = body(rank, group)
             finally:
@@ -52,6 +49,8 @@ def run_ranks(world_size: int, body: Callable[[int, GlooTransport], Result]) -> 
             thread.start()
         for thread in threads:
             thread.join(TIMEOUT_S)
+    for messenger in messengers:
+        messenger.close(flush=False)
     if errors:
         raise errors[0]
     if len(results) < world_size:

@@ -79,7 +79,6 @@ class DelayedTransport:
         self.world_size = transport.world_size
         self.address = transport.address
         self.wait_exchange = transport.wait_exchange
-        self.publish = transport.publish
         self.abort = transport.abort
         self.leave = transport.leave
         self.links = transport.links
@@ -126,17 +125,6 @@ class DelayedTransport:
         return self.wait_end(
             f"all-gather of {n_bytes / 1e6:.3g} MB", arrived_s, end_s, begin_s, timeout_s
         )
-
-    def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Broadcasts the tensor of rank `source`, and then sleeps for the emulated duration."""
-        begin_s = self.clock()
-        self._transport.wait_broadcast(tensor, source, timeout_s)
-        # The time at which the last member joined is unknown, so the emulated time starts after the
-        # real broadcast. That makes the broadcast too long by the time that the real one took, and
-        # never too short.
-        arrived_s = self.clock()
-        end_s = arrived_s + self.link.broadcast_s(tensor.nbytes)
-        self.wait_end(f"broadcast of {megabytes(tensor)}", arrived_s, end_s, begin_s, timeout_s)
 
     def wait_end(
         self, operation: str, arrived_s: float, end_s: float, begin_s: float, timeout_s: float

@@ -9,7 +9,6 @@ import threading
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 
 import lasgd
@@ -36,6 +35,7 @@ from lasgd.library.core.algorithm_requests import AllReduceResult
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
+from messengers import local_peers
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices
 
@@ -268,10 +268,10 @@ def test_frozen_parameters_and_those_in_the_place_of_old_ones_are_welcome():
 
 
 def test_every_vote_to_unfreeze_counts_if_there_are_as_many_frozen_tensors_as_ranks():
-    store = dist.HashStore()
+    peers = local_peers(2)
 
     def rank(r):
-        model, group = with_frozen_body(r), GlooTransport(store, r, 2, LIMIT_S)
+        model, group = with_frozen_body(r), GlooTransport(peers[r], LIMIT_S)
         optimizer = adamw(model)
         averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1, group=group)
         model[0].weight.requires_grad_(r == 1)

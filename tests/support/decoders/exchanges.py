@@ -28,7 +28,6 @@ from lasgd.library.recording.rank_reports import RankReport, rank_record
 from lasgd.library.run_folder import timeline
 from lasgd.library.runtime.membership.broadcast import (
     MAX_RESIZED_ELEMENTS,
-    Pieces,
     digest,
     wait_broadcast,
     wait_resized,
@@ -106,8 +105,8 @@ def weights() -> Process:
 
 
 def weights_seeds() -> list[bytes]:
-    listing = Pieces([torch.ones(3), torch.zeros(2)]).listing
-    return [sequence(1, "other", listing, b"\0"), sequence(0, "other", b"", b"\x80")]
+    listing = [("torch.float32", each.nbytes, digest(each)) for each in map(torch.ones, (3, 2))]
+    return [sequence(1, listing, []), sequence(0, [], [0])]
 
 
 @contextlib.contextmanager
@@ -166,8 +165,8 @@ def checkpoint_files() -> Process:
 
 
 def checkpoint_file_seeds() -> list[bytes]:
-    pieces = b"\0" + digest(b"abc") + digest(b"de")
-    return [sequence([[100, 7], ["a problem"]], [3, 2], pieces, b"\0")]
+    pieces = [("torch.uint8", 3, "abc"), ("torch.uint8", 2, "de")]
+    return [sequence([[100, 7], ["a problem"]], [3, 2], pieces, [])]
 
 
 @contextlib.contextmanager

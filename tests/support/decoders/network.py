@@ -30,7 +30,7 @@ from decoders.target import (
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import MachineRegistry, MachineReport, RunStatus
 from lasgd.library.common.protocol import PROTOCOL_VERSION
-from lasgd.library.communication.network.key_value_service import INT64, RequestRejected
+from lasgd.library.communication.network.key_value_service import RequestRejected
 from lasgd.library.communication.network.message_stream import (
     MAX_ROUND_TRIP_S,
     Message,
@@ -140,18 +140,8 @@ def store_requests() -> Process:
 
 def store_request_seeds() -> list[bytes]:
     conversations = [
-        [
-            (b"get", b"1000", b"a", b"b"),
-            (b"set", b"a", b"x" * 50, b"b", b"y"),
-            (b"count",),
-        ],
-        [
-            (b"add", b"n", INT64.pack(2)),
-            (b"compare_set", b"n", b"2", b"3"),
-            (b"check", b"n"),
-            (b"delete", b"n"),
-        ],
-        [(b"wait", b"1000", b"a"), (b"set", b"b/c", b""), (b"delete_all", b"b/")],
+        [(b"get", b"a"), (b"set", b"a", b"x" * 50)],
+        [(b"claim", b"n", b"2"), (b"claim", b"n", b"3"), (b"check", b"n")],
     ]
     headers = [REQUEST_HEADER.pack(PEER_NAME + bytes([index]) * 8, 1000) for index in range(4)]
     seeds = [
@@ -234,7 +224,7 @@ def membership_request_seeds() -> list[bytes]:
             b"wait",
         ),
         sequence(b"allocate_rank", first, second),
-        sequence(heartbeat, second, b"wait", request(b"unreachable", 0, ranks=[1]), change),
+        sequence(heartbeat, second, b"wait", request(b"expel", 0, ranks=[1]), change),
         sequence(heartbeat, message(b"disconnected", OWN.name.encode()), b"wait", second),
         sequence(
             change, request(b"end", 0, is_ending=True, is_complete=True), request(b"leave", 0)
@@ -267,27 +257,16 @@ def store_replies() -> Process:
 
     def process(data: bytes) -> None:
         client.replies = iter(messages_of(data))
-        assert len(store.multi_get(["a", "b", "a"])) == 3
-        store.wait(["a"])
-        store.add("n", 1)
-        store.compare_set("a", "", "b")
+        store.get("a")
+        store.set("a", "b")
+        store.claim("a", b"b")
         store.check(["a"])
-        store.num_keys()
 
     yield process
 
 
 def store_reply_seeds() -> list[bytes]:
-    return [
-        sequence(
-            message(OK, b"x", b"y"),
-            OK,
-            message(OK, 1),
-            message(OK, b"b"),
-            message(OK, 1),
-            message(OK, 2),
-        )
-    ]
+    return [sequence(message(OK, b"x"), OK, message(OK, b"b"), message(OK, 1))]
 
 
 @contextlib.contextmanager
@@ -297,8 +276,8 @@ def lighthouse_replies() -> Process:
     """
     client = _ScriptedClient("127.0.0.1:9", SECRET)
 
-    def connect(store: Any, index: int, world_size: int, timeout_s: float, options: Any) -> None:
-        assert options.contacts[index].name == OWN.name and len(options.contacts) == world_size
+    def connect(peers: Any, timeout_s: float) -> None:
+        assert peers.contacts[peers.rank].name == OWN.name
 
     with (
         mock.patch.object(

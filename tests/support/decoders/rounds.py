@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import zlib
 from collections.abc import Iterator
 from dataclasses import asdict
 from types import SimpleNamespace
@@ -21,7 +20,7 @@ from lasgd.library.common.protocol import decode, encode, require
 from lasgd.library.communication.network.message_stream import Message
 from lasgd.library.communication.network.messenger import LinkStatus
 from lasgd.library.communication.transport import zmq_p2p
-from lasgd.library.communication.transport.base import TransportOptions
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 from lasgd.library.core import sample_schedule
 from lasgd.library.core.algorithm_requests import AllReduceResult
@@ -36,8 +35,6 @@ from lasgd.library.core.status_header import (
     RankStatusField,
     check_header,
 )
-from lasgd.library.runtime.membership import mean_transfer
-from lasgd.library.runtime.membership.broadcast import Pieces
 from lasgd.library.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
 from lasgd.library.runtime.monitoring.stats import _rank_stats
 
@@ -142,7 +139,7 @@ def member_status_seeds() -> list[bytes]:
         run_state.set_members((1, 2), some_lack_mean=True)
         status = asdict(MemberSyncState(rank=1, generation="g", round=rounds))
         state = encode(run_state.state_dict())
-        report = MemberReport(status, (4, 1), len(state), 0, 1e6, {"bias": True}, False)
+        report = MemberReport(status, (4, 1), 0, {"bias": True}, False)
         seeds.append(sequence(encode(report), state))
     return seeds
 
@@ -154,6 +151,7 @@ class _ScriptedMessenger:
     """
 
     contact = OWN
+    host = "10.0.0.1"
 
     def __init__(self, data: bytes):
         self._messages: Iterator[bytes] = iter(messages_of(data))
@@ -187,8 +185,8 @@ class _ScriptedMessenger:
 
 @contextlib.contextmanager
 def collectives() -> Process:
-    """The messages are the other rank's part of an all-to-all with a status header, and of a
-    broadcast.
+    """The messages are the other rank's part of an all-to-all with a status header, and of an
+    all-gather.
     """
     header, chunks, received = (
         torch.zeros(2, 2, dtype=torch.float64),
@@ -197,18 +195,15 @@ def collectives() -> Process:
     chunks, received = list(chunks), list(received)
 
     def process(data: bytes) -> None:
-        transport = ZmqTransport(
-            0, TransportOptions(messenger=_ScriptedMessenger(data), contacts=(OWN, PEER))
-        )
+        transport = ZmqTransport(Peers(_ScriptedMessenger(data), (OWN, PEER), ""))
         transport.wait_all_to_all(header, chunks, received, math.inf)
-        transport.wait_broadcast(received[1], 1, math.inf)
+        transport.wait_all_gather(chunks[0], received, math.inf)
 
     yield process
 
 
 def collective_seeds() -> list[bytes]:
-    deflater = zlib.compressobj(level=0, wbits=-9)  # other levels depend on the version of zlib
-    row = deflater.compress(bytes(range(16))) + deflater.flush()
+    row = bytes(range(16))
     return [sequence(row + b"data", b"more"), sequence(b"!of a non-member", row + b"data", b"more")]
 
 
@@ -217,7 +212,7 @@ def point_to_point() -> Process:
     """The input is a message of a gossip algorithm or a parameter server."""
 
     def process(data: bytes) -> None:
-        transport = zmq_p2p.ZmqP2PTransport(_ScriptedMessenger(data), (OWN, PEER), "")
+        transport = zmq_p2p.ZmqP2PTransport(Peers(_ScriptedMessenger(data), (OWN, PEER), ""))
         if (received := transport.wait_receive(0, 1, 0.0)) is not None:
             assert math.isfinite(received.weight) and math.isfinite(received.due_s)
 
@@ -267,35 +262,10 @@ def codec_seeds() -> list[bytes]:
     return [bytes([index, 120]) + encoded(codec, 241) for index, codec in enumerate(CODECS)]
 
 
-@contextlib.contextmanager
-def latest_mean() -> Process:
-    """The first message has pieces of the mean for a rank that catches up, and the others are
-    missed updates.
-    """
-    mean = torch.zeros(300)
-    pieces = Pieces([mean], piece_bytes=16)
-
-    def process(data: bytes) -> None:
-        content, *updates = messages_of(data)
-        mean_transfer.write_pieces(content, pieces, [0, 5, 74], "rank 1")
-        for update in updates:
-            mean_transfer.replay_update(update, mean, [(200, 260, 16.0)], "rank 1")
-
-    yield process
-
-
-def latest_mean_seeds() -> list[bytes]:
-    update = mean_transfer._UPDATE.pack(10, 241, MIN_INDEX_BITS) + encoded(
-        find_codec("sparse"), 241
-    )
-    return [bytes(48), sequence(bytes(16), update)]
-
-
 TARGETS = [
     Target("status_header", status_header, status_header_seeds),
     Target("member_status", member_status, member_status_seeds),
     Target("collectives", collectives, collective_seeds),
     Target("point_to_point", point_to_point, point_to_point_seeds),
     Target("codecs", codecs, codec_seeds),
-    Target("latest_mean", latest_mean, latest_mean_seeds),
 ]

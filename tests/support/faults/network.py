@@ -145,7 +145,7 @@ class VirtualMessenger:
     def __init__(self, network: Network):
         scheduler = network.scheduler
         self._network, self.process = network, scheduler.current.process
-        host = f"10.0.0.{self.process.machine + 1}"
+        host = self.host = f"10.0.0.{self.process.machine + 1}"
         self.contact = Contact(
             scheduler.random.randbytes(8).hex(), f"{host}:1", f"{self.process.machine:016x}"
         )

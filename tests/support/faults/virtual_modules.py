@@ -39,6 +39,7 @@ PACKAGES = (
 OTHER_MODULES = (
     "api",
     "common.transfer_progress",
+    "communication.transport.peers",
     "communication.transport.selection",
     "communication.transport.zmq_transport",
     "system.files",

@@ -23,7 +23,7 @@ from lasgd.library.communication.network.messenger import Contact, LinkStatus
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.communication.transport.base import TransportOptions
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.selection import create_messenger
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 
@@ -126,9 +126,7 @@ class Channel:
 
     def create_transport(self, generation: int, contacts: Sequence[Contact]) -> ZmqTransport:
         """Returns the transport of the members of a generation. It does not block."""
-        channel = f"generation {generation}"
-        options = TransportOptions(messenger=self._messenger, contacts=contacts, channel=channel)
-        return ZmqTransport(contacts.index(self.contact), options)
+        return ZmqTransport(Peers(self._messenger, contacts, f"generation {generation}"))
 
     def _send_messages(self) -> None:
         while True:

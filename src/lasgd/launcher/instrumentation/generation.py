@@ -174,7 +174,7 @@ class Generation:
             culprits = [helpers[rank - 1] for rank in error.culprits if rank] or helpers
             is_update = isinstance(error, BadUpdateError)
             return Blame(culprits, str(error) if is_update else MALFORMED, is_fault=True)
-        for rank, reason in self._transport.reasons_for_leaving().items():
+        for rank, reason in self._transport.peers.reasons_for_leaving().items():
             return Blame([helpers[rank - 1]], reason, is_fault=reason == NOT_FINITE)
         if error is not None or self._has_stalled:
             # All of them exchange packets several times in a round, unless one holds it up.

@@ -15,7 +15,7 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import Count
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.run_folder.file_utils import atomic_write
-from lasgd.library.runtime.membership.broadcast import Pieces, wait_copied
+from lasgd.library.runtime.membership.broadcast import wait_broadcast
 from lasgd.library.system.host_memory import available_bytes
 
 _Offer = tuple[Count, Count]  # the samples and the checksum of a rank's newest checkpoint
@@ -62,7 +62,7 @@ def wait_newest(
         parts = ()  # a rank that has a copy only takes part in the collectives
         if group.rank == source:
             parts = torch.from_file(str(own.path), size=sum(sizes), dtype=torch.uint8).split(sizes)
-        wait_copied(group, Pieces(parts), source, "a checkpoint", timeout_s)
+        wait_broadcast(group, parts, timeout_s, source, "a checkpoint")
         return own
 
     if sum(sizes) > available_bytes():
@@ -71,7 +71,7 @@ def wait_newest(
             f"free memory of rank {group.rank}. Copy it to {folder} on this host"
         )
     received = torch.zeros(sum(sizes), dtype=torch.uint8, device="cpu")
-    wait_copied(group, Pieces(received.split(sizes)), source, "a checkpoint", timeout_s, known)
+    wait_broadcast(group, received.split(sizes), timeout_s, source, "a checkpoint", known)
     # No character of this name comes from another rank, and it replaces no checkpoint.
     path = folder / f".received-{group.rank}.tmp"
     with atomic_write(path) as temporary:

@@ -50,8 +50,6 @@ class DivergenceError(LasgdError):
 class PeerError(LasgdError):
     """Another rank was lost, timed out, or has a different model or configuration."""
 
-    unreachable_ranks: tuple[int, ...] = ()
-    """The ranks that could not be connected to, if that caused the error."""
     culprits: tuple[int, ...] = ()
     """The ranks that have failed or have sent something wrong, if they are known."""
 

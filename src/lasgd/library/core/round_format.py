@@ -44,9 +44,6 @@ class RoundFormat:
         self.controller = controller
         self.may_compress = may_compress
         """False if every round of the run is fp32."""
-        self.transfers_mean = False
-        """True if members that lack the latest mean receive it outside the rounds, which can then
-        stay compressed."""
         self._has_time_for_dense_cycle = False  # before the leaving ranks must be gone
         # The compression of the round whose duration the next header reports. It is 0 if that
         # duration says nothing about the current group.
@@ -68,7 +65,7 @@ class RoundFormat:
 
     def codec(self, some_lack_mean: bool, some_leave: bool) -> Codec | None:
         """Returns the codec of a round among such members, or None for fp32."""
-        if some_lack_mean and not self.transfers_mean:
+        if some_lack_mean:
             # Compressed rounds send differences from the latest mean, which these ranks lack.
             return None
         if some_leave and self._has_time_for_dense_cycle and self.controller.wire == "sparse":
@@ -116,14 +113,13 @@ class RoundFormat:
         self,
         table: np.ndarray,
         finished_codec: Codec | None,
-        some_lacked_mean: bool,
         round_s: float,
         step_s: float,
         steps_per_round: float,
     ) -> None:
         """Gives the controller the duration of a round, if that describes the link.
 
-        `finished_codec` and `some_lacked_mean` describe the round that has carried `table`.
+        `finished_codec` is that of the round that has carried `table`.
         """
         # A header is filled before its round, so `round_s` is the duration of the round before. The
         # compression that belongs to a duration therefore has to be remembered for one round.
@@ -134,10 +130,8 @@ class RoundFormat:
         fragments = int(table[:, RankStatusField.FRAGMENTS].max())
         if not step_s or not size_ratio or not fragments:
             return
-        if wire_name(finished_codec) != "sparse":
-            shares_link_with_transfer = some_lacked_mean and self.transfers_mean
-            if not round_s or shares_link_with_transfer:
-                return
+        if not round_s and wire_name(finished_codec) != "sparse":
+            return
         steps = max(round_s / step_s, 1e-9)  # a simulated round may take no time at all
         self.controller.record(size_ratio, fragments, steps, max(1.0, steps_per_round))
 
@@ -178,15 +172,6 @@ class RoundFormat:
         self._is_local = is_local
         self._size_ratio = 0.0
         self._without_update = frozenset()
-
-    def plan_mean_transfer(self, has_senders: bool, has_ended: bool) -> None:
-        """Decides whether the ranks that lack the latest mean receive it outside the rounds.
-
-        `has_senders` means that some members have that mean, and a connection to send it over.
-        """
-        # Rounds in fp32 carry the whole mean themselves, and so does the final average.
-        is_compressed = self.controller.codec is not None
-        self.transfers_mean = has_senders and is_compressed and not has_ended
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this part's entries of a `RunStateDict`."""

@@ -212,13 +212,12 @@ class SharedRunState:
         table = outcome.header.numpy()
         # These two describe the round that has just ended. The steps below change them.
         finished_codec = self.codec
-        some_lacked_mean = self.membership.some_lack_mean
 
         # First, record what the table says about the ranks and the link.
         self.backlog.update(self.members, table, self._cycle_share(table), is_first=self.round == 0)
         self.speeds.update(self.members, table)
         self._update_progress(table)  # after the step counts, on which `own_progress` relies
-        self._update_pace(table, finished_codec, some_lacked_mean)
+        self._update_pace(table, finished_codec)
         self.round_format.update_senders(table, self.members)
         if self.shard_weighting is not None:
             self.shard_weighting.update(self.members, table)
@@ -264,14 +263,12 @@ class SharedRunState:
         reports = status_table.sampler_reports(table, self.members)
         self.sample_schedule = self.sample_schedule.updated(reports)
 
-    def _update_pace(
-        self, table: np.ndarray, finished_codec: Codec | None, some_lacked_mean: bool
-    ) -> None:
+    def _update_pace(self, table: np.ndarray, finished_codec: Codec | None) -> None:
         """Adapts the format to the link, and decides when the next round is due."""
         step_s = self.speeds.step_s(self.members, table)
         round_s = status_table.previous_round_s(table)
         self.round_format.adapt_to_link(
-            table, finished_codec, some_lacked_mean, round_s, step_s, self.pace.steps_per_round
+            table, finished_codec, round_s, step_s, self.pace.steps_per_round
         )
 
         # After a pause, routers that limit the rate pass a burst at full speed. That would make a

@@ -148,7 +148,6 @@ class RankWorkers:
             replica,
             context.run_state,
             plan.config.start_timeout_s,
-            self.averager.mean_transfer,
             on_members=self._set_members,
             on_layout=self._set_layout,
             find_unfrozen=self.trained_parameters.find,

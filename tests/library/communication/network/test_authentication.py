@@ -48,7 +48,7 @@ def flood(server: StoreServer, source: str, stack: contextlib.ExitStack) -> int:
 
 def connect(server: StoreServer) -> contextlib.closing[StoreClient]:
     client = StoreClient(server.address, SECRET)
-    assert client.request("count", timeout_s=LIMIT_S) == [b"0"]
+    assert client.request("check", b"key", timeout_s=LIMIT_S) == [b"0"]
     return contextlib.closing(client)
 
 
@@ -69,7 +69,7 @@ def test_a_flood_from_many_addresses_loses_its_oldest_connections_and_blocks_no_
         while idle[0].recv(100):  # until the server has closed it
             pass
         stack.enter_context(connect(server))
-        assert client.request("count", timeout_s=LIMIT_S) == [b"0"]
+        assert client.request("check", b"key", timeout_s=LIMIT_S) == [b"0"]
 
 
 def test_authenticated_connections_do_not_count_towards_the_limit(server):

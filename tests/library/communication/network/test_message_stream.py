@@ -120,14 +120,6 @@ def test_a_control_message_overtakes_bulk_data():
     assert [message.key for _, message in link.received] == ["control"]
 
 
-def test_a_background_transfer_and_a_round_share_the_link():
-    link = Link(1e5)
-    link.send("background", bytes(5_000_000), Priority.BACKGROUND)
-    link.send("round", bytes(200_000))
-    link.run(100, until=1)
-    assert 3.5 < link.received[0][0] - 1000 < 5
-
-
 def test_a_delay_that_other_traffic_adds_does_not_starve_the_sender():
     link = Link(1e5)
     link.send("bulk", bytes(8_000_000))

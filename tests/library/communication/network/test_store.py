@@ -9,11 +9,8 @@ import socket
 import struct
 import threading
 import time
-from datetime import timedelta
 
 import pytest
-import torch
-import torch.distributed as dist
 import zmq
 
 from helpers import LIMIT_S, raise_any, wait_all
@@ -22,7 +19,6 @@ from lasgd.library.communication.network import authentication, store_server
 from lasgd.library.communication.network import key_value_service as key_values
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.shared_store import SharedStore
-from lasgd.library.communication.network.store import PrefixStore
 from lasgd.library.communication.network.store_client import (
     StoreClient,
     StoreRequestError,
@@ -32,7 +28,6 @@ from lasgd.library.communication.network.store_server import (
     REQUEST_HEADER,
     StoreServer,
 )
-from lasgd.library.communication.transport.torch_store import TorchStore
 from ports import free_port
 
 SECRET = Secret("correct horse battery staple")
@@ -57,55 +52,33 @@ def store(client) -> SharedStore:
     return SharedStore(client, LIMIT_S)
 
 
-def test_it_does_what_torchs_own_store_does(store):
-    theirs = dist.HashStore()
-    wrapped = TorchStore("a", store)
-    for one in (store, theirs, PrefixStore("part", store), dist.PrefixStore("b", wrapped)):
-        one.set("a", "1")
-        one.set("bytes", b"\x00\xff".decode("latin1"))
-        assert one.get("a") == b"1"
-        assert [one.add("n", 5), one.add("n", -7)] == [5, -2]
-        assert one.get("n") == b"-2"
-        assert one.compare_set("c", "", "first") == b"first"
-        assert one.compare_set("c", "", "second") == b"first"
-        assert one.compare_set("c", "first", "third") == b"third"
-        assert one.compare_set("none", "something", "else") == b"something"
-        assert (one.check(["a", "c"]), one.check(["a", "none"])) == (True, False)
-        one.set("x", "7")
-        one.set("y", "8")
-        assert one.multi_get(["y", "x"]) == [b"8", b"7"]
-        one.wait(["x", "y"], timedelta(seconds=LIMIT_S))
-        assert (one.delete_key("x"), one.delete_key("x"), one.check(["x"])) == (True, False, False)
-
-
-def test_all_keys_that_share_a_prefix_are_deleted_at_once(store):
-    store.multi_set(["generation/1/a", "generation/1/b", "generation/10/a"], ["1", "2", "3"])
-    store.client.request("delete_all", b"generation/1/", timeout_s=LIMIT_S)
-    assert store.num_keys() == 1 and store.get("generation/10/a") == b"3"
+def test_a_key_can_be_set_again_but_claimed_only_once(store):
+    assert not store.check(["a"])
+    assert [store.claim("a", b"1"), store.claim("a", b"2")] == [b"1", b"1"]
+    store.set("a", "3")
+    assert store.get("a") == b"3"
+    assert (store.check(["a"]), store.check(["a", "none"])) == (True, False)
 
 
 def test_a_value_is_waited_for_and_others_are_served_meanwhile(store):
     got = []
     waiting = threading.Thread(
-        target=lambda: got.append(store.multi_get(["one", "two"])), daemon=True
+        target=lambda: got.append([store.get("two"), store.get("one")]), daemon=True
     )
     waiting.start()
     store.set("one", "1")
     assert store.get("one") == b"1"
     store.set("two", "2")
     waiting.join(LIMIT_S)
-    assert got == [[b"1", b"2"]]
+    assert got == [[b"2", b"1"]]
 
 
-def test_a_value_that_never_comes_ends_in_a_timeout_and_is_forgotten(store, server):
+def test_a_value_that_never_comes_ends_in_a_timeout(store, client):
     assert not store.check(["never"])  # it is connected
     with pytest.raises(
-        TimeoutError, match=r"wait: the store at 127.0.0.1:\d+ did not answer within 0.05 s"
+        TimeoutError, match=r"get: the store at 127.0.0.1:\d+ did not answer within 0.05 s"
     ):
-        store.wait(["never"], timedelta(seconds=0.05))
-    keys = server._dispatcher._services[0]
-    keys.tick(time.perf_counter() + 1)
-    assert (keys._waiters, keys._waiters_by_key) == ({}, {})
+        SharedStore(client, 0.05).get("never")
 
 
 def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_are_skipped(
@@ -114,35 +87,16 @@ def test_an_established_connection_is_reused_after_a_timeout_and_late_replies_ar
     store.set("other", "2")
     [connection] = client._idle
     with pytest.raises(TimeoutError):
-        store.wait(["never"], timedelta(seconds=0.02))
+        SharedStore(client, 0.02).get("never")
     assert client._idle == [connection]
     # its reply comes first
-    connection.socket.send_multipart([REQUEST_HEADER.pack(b"1" * 16, 1000), b"count"])
+    connection.socket.send_multipart([REQUEST_HEADER.pack(b"1" * 16, 1000), b"check", b"a"])
     assert store.get("other") == b"2"
 
 
-def test_gloo_can_use_it_for_rendezvous(server):
-    clients = [StoreClient(server.address, SECRET) for _ in range(3)]
-    stores = [TorchStore("gloo", SharedStore(client, LIMIT_S)) for client in clients]
-
-    def rank(r: int) -> list[float]:
-        gloo = dist.ProcessGroupGloo(stores[r], r, 3, timedelta(seconds=LIMIT_S))
-        values = torch.full((5,), float(r + 1))
-        gloo.allreduce([values]).wait()
-        return values.tolist()
-
-    assert raise_any(wait_all([lambda r=r: rank(r) for r in range(3)])) == [[6.0] * 5] * 3
-    for client in clients:
-        client.close()
-
-
-def test_many_threads_ask_at_the_same_time_and_no_count_is_lost(store):
-    def count() -> None:
-        for _ in range(50):
-            store.add("n", 1)
-
-    raise_any(wait_all([count] * 8))
-    assert store.add("n", 0) == 400
+def test_of_many_threads_that_claim_a_key_all_learn_the_same_holder(store):
+    claims = [lambda n=n: store.claim("key", b"%d" % n) for n in range(8)]
+    assert len(set(raise_any(wait_all(claims)))) == 1
 
 
 def test_a_client_finds_the_server_again_after_a_restart():
@@ -161,7 +115,8 @@ def test_a_request_that_is_sent_again_over_another_connection_is_done_once(
         "lasgd.library.communication.network.store_client.os.urandom", lambda n: b"n" * n
     )
     with contextlib.closing(StoreClient(server.address, SECRET)) as other:
-        assert [store.add("n", 1), SharedStore(other, LIMIT_S).add("n", 1)] == [1, 1]
+        assert store.claim("a", b"1") == b"1"
+        assert SharedStore(other, LIMIT_S).claim("b", b"2") == b"1"  # the reply to the first
 
 
 @pytest.mark.parametrize("length", [1, 100_000])
@@ -171,9 +126,7 @@ def test_a_request_resent_over_the_same_connection_is_answered_once(server, stor
     client.request("check", b"long", timeout_s=LIMIT_S)
     connection = client._idle[0].socket
     for number in (b"1", b"1", b"2"):  # as if the first answer took long
-        connection.send_multipart(
-            [REQUEST_HEADER.pack(number * 16, 1000), b"get", b"1000", b"long"]
-        )
+        connection.send_multipart([REQUEST_HEADER.pack(number * 16, 1000), b"get", b"long"])
     answers = [store_server.join_frames(connection.recv_multipart()) for _ in range(2)]
     assert [(number[:1], len(value)) for number, _, value in answers] == [
         (b"1", length),
@@ -196,7 +149,7 @@ def test_without_a_server_the_address_is_named():
     address = f"127.0.0.1:{free_port()}"
     client = StoreClient(address, SECRET)
     with pytest.raises(TimeoutError, match=f"no store can be reached at {address} .*refused"):
-        client.request("count", timeout_s=SHORT_S)
+        client.request("check", b"a", timeout_s=SHORT_S)
     client.close()
 
 
@@ -243,8 +196,8 @@ def test_malformed_bytes_end_the_connection_and_nothing_else(server, store, sent
         [REQUEST_HEADER.pack(b"1" * 16, 1000)],
         [REQUEST_HEADER.pack(b"2" * 16, 1000), b"fly"],
         [REQUEST_HEADER.pack(b"3" * 16, 1000), b"\xff\xfe"],
-        [REQUEST_HEADER.pack(b"4" * 16, 1000), b"add", b"a"],
-        [REQUEST_HEADER.pack(b"5" * 16, 1000), b"add", b"a", b"1"],
+        [REQUEST_HEADER.pack(b"4" * 16, 1000), b"claim", b"a"],
+        [REQUEST_HEADER.pack(b"5" * 16, 1000), b"check"],
         [REQUEST_HEADER.pack(b"6" * 16, 1000), b"set", b"a"],
         [REQUEST_HEADER.pack(b"7" * 16, 1000), b"set", b"k" * 2000, b""],
         [REQUEST_HEADER.pack(b"8" * 16, 1000), b"get", b"nan", b"a"],
@@ -252,19 +205,16 @@ def test_malformed_bytes_end_the_connection_and_nothing_else(server, store, sent
     ],
     ids=range(11),
 )
-def test_the_server_survives_requests_that_make_no_sense(
-    server, client, frames, capfd, monkeypatch
-):
-    monkeypatch.setattr(store_server, "MAX_FIELDS", 100)
-    client.request("count", timeout_s=LIMIT_S)
+def test_the_server_survives_requests_that_make_no_sense(server, client, frames, capfd):
+    client.request("check", b"a", timeout_s=LIMIT_S)
     connection = client._idle[0].socket
     assert connection.poll(int(1000 * LIMIT_S), zmq.POLLOUT)
     if frames:
         connection.send_multipart(frames)
-    if 2 <= len(frames) < 100:
+    if len(frames) >= 2:
         number, verdict, why = connection.recv_multipart()
         assert (number, verdict) == (frames[0][:16], b"no") and why
-    assert client.request("count", timeout_s=LIMIT_S) == [b"0"]
+    assert client.request("check", b"a", timeout_s=LIMIT_S) == [b"0"]
     assert capfd.readouterr().err == ""
 
 
@@ -274,20 +224,15 @@ def test_what_is_too_large_is_refused_on_either_side(client, monkeypatch):
     ):
         client.request("set", b"a", bytes(MAX_VALUE_BYTES + 1), timeout_s=LIMIT_S)
     client.request("set", b"a", bytes(MAX_VALUE_BYTES), timeout_s=LIMIT_S)
-    assert client.request("get", b"0", b"a", timeout_s=LIMIT_S) == [bytes(MAX_VALUE_BYTES)]
-    client.request("delete", b"a", timeout_s=LIMIT_S)
-    monkeypatch.setattr(key_values, "MAX_TOTAL_BYTES", 100)
-    client.request("set", b"a", bytes(90), timeout_s=LIMIT_S)
-    client.request("set", b"a", bytes(91), timeout_s=LIMIT_S)
-    with pytest.raises(
-        StoreRequestError, match="rejected 'set': the store is full: 1 keys, 92 bytes"
-    ):
-        client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
-    client.request("delete", b"a", timeout_s=LIMIT_S)
-    client.request("set", b"b", bytes(90), timeout_s=LIMIT_S)
+    assert client.request("get", b"a", timeout_s=LIMIT_S) == [bytes(MAX_VALUE_BYTES)]
+    monkeypatch.setattr(key_values, "MAX_TOTAL_BYTES", MAX_VALUE_BYTES)
+    with pytest.raises(StoreRequestError, match="rejected 'set': the store is full"):
+        client.request("set", b"b", b"", timeout_s=LIMIT_S)
+    client.request("set", b"a", b"", timeout_s=LIMIT_S)
+    client.request("set", b"b", b"", timeout_s=LIMIT_S)
     monkeypatch.setattr(store_server, "MAX_PENDING_REQUESTS", 0)
     with pytest.raises(StoreRequestError, match="0 requests are already pending"):
-        client.request("count", timeout_s=LIMIT_S)
+        client.request("check", b"a", timeout_s=LIMIT_S)
 
 
 def test_an_unauthenticated_client_that_announces_a_large_frame_is_disconnected_at_once(
@@ -312,8 +257,9 @@ def test_an_unauthenticated_client_that_announces_a_large_frame_is_disconnected_
 
 def test_values_around_the_frame_size_arrive_unchanged(store):
     values = [os.urandom(size) for size in (0, 2**16 - 1, 2**16, 0, 2**16 + 1, 2**17)]
-    store.multi_set(list("abcdef"), values)
-    assert store.multi_get(list("abcdef")) == values
+    for value in values:
+        store.set("a", value)
+        assert store.get("a") == value
 
 
 class Echo:
@@ -363,7 +309,7 @@ def test_an_address_that_is_taken_or_elsewhere_is_named(server):
 def test_a_client_that_is_not_closed_ends_when_it_is_collected(server):
     def ask() -> None:
         client = StoreClient(server.address, SECRET)
-        client.request("count", timeout_s=LIMIT_S)
+        client.request("check", b"a", timeout_s=LIMIT_S)
         client.itself = client  # as in a cycle of references, all of which are collected at once
 
     ask()
@@ -375,7 +321,7 @@ def test_closing_twice_is_harmless_and_aborts_pending_requests(server, store):
 
     def wait() -> None:
         try:
-            store.wait(["never"])
+            store.get("never")
         except TimeoutError as error:
             errors.append(str(error))
 

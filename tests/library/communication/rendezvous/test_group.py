@@ -69,7 +69,7 @@ def test_a_second_transport_needs_only_a_factory(elastic, monkeypatch):
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(1, is_new=True)]) as server:
         config = AveragingConfig(
             lighthouse=server.address if elastic else None,
-            transport=lambda store, rank, *_: network.group(rank),
+            transport=lambda peers, timeout_s: network.group(peers.rank),
         )
         with lasgd.attach(model, optimizer, samples=5, batch_size=1, config=config) as averaging:
             until_finished(0, model, averaging, optimizer)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from itertools import pairwise
 
 import pytest
 
@@ -12,14 +11,13 @@ from lasgd.library.communication.network.key_value_service import RequestRejecte
 from lasgd.library.communication.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     INITIAL_MEMBERS_TIMEOUT_S,
-    MAX_PAUSE_S,
-    MIN_PARTITION_BACKOFF_S,
     MODEL_LOST_TIMEOUT_S,
     REJOIN_TIMEOUT_S,
     RESUME_GRACE_S,
     STARTUP_HEARTBEAT_TIMEOUT_S,
     MembershipService,
 )
+from lasgd.library.communication.rendezvous.process_table import MAX_PAUSE_S
 
 SAME = "the generation that it is in"
 CONTACTS = [[f"{rank:016x}"] for rank in range(3)]
@@ -426,54 +424,6 @@ def test_one_that_has_not_heard_that_all_are_done_is_told_so():
     assert second.told == {"is_complete": True}
     second.ask("next_generation", is_ending=True, is_complete=True)
     assert second.members == (1,)
-
-
-def test_the_largest_group_that_can_connect_goes_on_and_the_others_are_tried_again_later():
-    server = running(initial_size=4)
-    for rank, unreached in ((0, [3]), (1, [3]), (3, [0, 1])):
-        server.ranks[rank].ask("unreachable", ranks=unreached)
-    first, second, third, last = server.ranks
-    for rank in server.ranks:
-        rank.ask("next_generation", failed=SAME)
-    assert first.members == second.members == third.members == (0, 1, 2)
-    assert last.told == {"is_partitioned": True}
-    server.pass_s(MIN_PARTITION_BACKOFF_S / 2)
-    last.ask("next_generation", failed=SAME)
-    assert last.told == {"is_partitioned": True}
-    assert first.beat() == {"is_change_requested": False, "has_failed": False}, (
-        "the others' generation goes on"
-    )
-    server.pass_s(MIN_PARTITION_BACKOFF_S / 2 + 0.2)
-    last.ask("next_generation")
-    assert first.beat()["is_change_requested"]
-    for rank in (first, second, third):
-        rank.ask("next_generation")
-    assert last.members == first.members == (0, 1, 2, 3)
-
-
-def test_a_newcomer_that_cannot_connect_to_a_member_does_not_push_it_out():
-    server = running()
-    newcomer = server.rank(3)
-    newcomer.ask("unreachable", ranks=[0])
-    newcomer.ask("next_generation")
-    assert newcomer.told == {"is_partitioned": True}
-    server.lose(newcomer)
-    assert server.ranks[0].beat() == {"is_change_requested": False, "has_failed": False}
-
-
-def test_ranks_that_never_connect_are_tried_together_less_and_less_often():
-    server = running(initial_size=2)
-    tried = []
-    for _ in range(800):
-        server.now_s += 5.0
-        if len(server.service._reachable()) == 2:
-            tried.append(server.now_s)
-            for rank in server.ranks:
-                rank.ask("unreachable", ranks=[1 - rank.rank])
-        for rank in server.ranks:
-            rank.beat()
-    pauses = [round(later - earlier) for earlier, later in pairwise(tried)]
-    assert pauses[:3] == [15, 30, 60] and set(pauses[6:]) == {600}
 
 
 def test_a_newcomer_does_not_begin_the_run_anew_when_all_who_had_its_model_are_lost():

@@ -3,33 +3,29 @@
 from __future__ import annotations
 
 import gc
-import os
-import signal
 import socket
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 
-import psutil
 import pytest
 import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.shared_store import SharedStore
+from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous import torchrun
 from lasgd.library.communication.rendezvous.torchrun import (
     _connect_bootstrap_store,
     _StoreDiscovery,
-    wait_rendezvous,
+    wait_peers,
 )
-from lasgd.library.communication.transport import store_exchange
-from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.system import signals
+from messengers import SECRET, messengers
 from ports import free_port
 from training_runs import wait_until
-from warm_python import server
 
 
 @pytest.fixture
@@ -50,7 +46,7 @@ def port(monkeypatch) -> int:
 
 
 def discover(store: dist.Store, rank: int, world_size: int, timeout_s: float) -> tuple[str, Secret]:
-    return _StoreDiscovery(store, rank, world_size, timeout_s).wait_address_and_secret()
+    return _StoreDiscovery(store, "run", rank, world_size, timeout_s).wait_address_and_secret()
 
 
 def client(port: int) -> dist.TCPStore:
@@ -85,7 +81,7 @@ def test_a_listener_that_never_answers_is_no_store(port, monkeypatch):
             PeerError,
             match=f"rank 1 of 2: no answer from rank 0's store at 127.0.0.1:{port} within 0.5",
         ):
-            wait_rendezvous(0.5)
+            wait_peers(0.5)
 
 
 def test_a_store_of_the_launcher_that_nobody_hosts_is_called_so(port, monkeypatch):
@@ -93,7 +89,7 @@ def test_a_store_of_the_launcher_that_nobody_hosts_is_called_so(port, monkeypatc
     with pytest.raises(
         PeerError, match=r"rank 0 of 2: no answer from the launcher's store .* Is torchrun on"
     ):
-        wait_rendezvous(0.5)
+        wait_peers(0.5)
 
 
 @pytest.mark.slow
@@ -103,68 +99,7 @@ def test_rank_0_that_cannot_reach_its_own_store_is_told_so(port, monkeypatch):
         ConfigurationError,
         match=r"rank 0 of 2: cannot reach its own store at no-such-host\.invalid",
     ):
-        wait_rendezvous(0.5)
-
-
-def host_store(port: int) -> None:
-    store = dist.TCPStore("127.0.0.1", port, 2, True, timedelta(seconds=20), wait_for_workers=False)
-    signal.pause()
-    del store
-
-
-class StopsItsHost:
-    """A store whose host stands still, as in SIGSTOP, from just before the first call of
-    `operation` on.
-    """
-
-    def __init__(self, store: dist.Store, operation: str, host: int):
-        self._store, self._operation, self._host = store, operation, host
-
-    def __getattr__(self, name: str):
-        if name == self._operation:
-            os.kill(self._host, signal.SIGSTOP)
-            while psutil.Process(self._host).status() != psutil.STATUS_STOPPED:
-                time.sleep(0.001)  # it may go on, and answer, for a moment
-        return getattr(self._store, name)
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_an_exchange_ends_in_time_when_the_host_of_the_store_stands_still(port):
-    host = server.Process(target=host_store, args=(port,))
-    host.start()
-    try:
-        joins = [
-            lambda rank=rank: GlooTransport(dist.PrefixStore("run", client(port)), rank, 2, LIMIT_S)
-            for rank in range(2)
-        ]
-        groups = raise_any(wait_all(joins))
-        for operation in ("multi_get", "set"):
-            for group in groups:
-                exchange = group.wait_exchange.__self__
-                exchange._store = StopsItsHost(exchange._store, operation, host.pid)
-            begin_s = time.perf_counter()
-            errors = wait_all(
-                [
-                    lambda group=group, topic=operation: group.wait_exchange(topic, b"", 1.0)
-                    for group in groups
-                ]
-            )
-            # 1 s, and one more question: who is missing. The store itself would wait for LIMIT_S.
-            assert time.perf_counter() - begin_s < LIMIT_S
-            for rank, error in enumerate(errors):
-                assert isinstance(error, PeerError)
-                words = (
-                    f"rank {rank} of 2: {operation}: the host of the store, rank 0 or its "
-                    "launcher, does not answer"
-                )
-                assert words in str(error)
-            os.kill(host.pid, signal.SIGCONT)
-        for group in groups:
-            group.leave()
-    finally:
-        host.kill()
-        host.join()
+        wait_peers(0.5)
 
 
 @pytest.fixture
@@ -199,7 +134,7 @@ def test_ranks_on_one_host_share_a_secret_that_torchs_store_never_sees(discover_
         MASTER_ADDR="some-host", LOCAL_WORLD_SIZE="2"
     )
     assert other == (address, secret) and address.startswith("127.0.0.1:")
-    assert bootstrap.get("store").decode().split() == [address]
+    assert bootstrap.get("run/store").decode().split() == [address]
     assert Secret((tmp_path / "lasgd" / "secret").read_text()) == secret
     assert (tmp_path / "lasgd" / "secret").stat().st_mode & 0o777 == 0o600
 
@@ -208,8 +143,8 @@ def test_a_multi_host_run_without_a_secret_is_refused_and_publishes_none(discove
     errors, bootstrap = discover_on_both(MASTER_ADDR="127.0.0.1", LOCAL_WORLD_SIZE="1")
     for error in errors:
         assert isinstance(error, ConfigurationError)
-        assert "export LASGD_SECRET=" in str(error) and "LASGD_INSECURE=1" in str(error)
-    assert not bootstrap.check(["store"])
+        assert "export LASGD_SECRET=" in str(error)
+    assert not bootstrap.check(["run/store"])
 
 
 def test_without_torchrun_the_host_names_decide_whether_a_secret_is_required(
@@ -217,25 +152,10 @@ def test_without_torchrun_the_host_names_decide_whether_a_secret_is_required(
 ):
     monkeypatch.setattr(torchrun, "local_address", lambda towards, interface=None: "127.0.0.1")
     ([address, secret], other), bootstrap = discover_on_both(MASTER_ADDR="first-host")
-    assert other == (address, secret) and bootstrap.get("store").decode().split() == [address]
-    bootstrap.set("hostname/1", "second-host")
+    assert other == (address, secret) and bootstrap.get("run/store").decode().split() == [address]
+    bootstrap.set("run/hostname/1", "second-host")
     with pytest.raises(ConfigurationError, match="needs a shared secret"):
         discover(bootstrap, 0, 2, LIMIT_S)
-
-
-def test_a_multi_host_run_that_opts_out_publishes_its_secret_with_a_warning(
-    discover_on_both, caplog, monkeypatch
-):
-    monkeypatch.setattr(torchrun, "local_address", lambda towards, interface=None: "127.0.0.1")
-    ([address, secret], other), bootstrap = discover_on_both(
-        MASTER_ADDR="first-host", LASGD_INSECURE="1"
-    )
-    assert other == (address, secret)
-    assert bootstrap.get("store").decode().split() == [
-        address,
-        secret.environment()["LASGD_SECRET"],
-    ]
-    assert "anyone who can reach torch's store on first-host can join" in caplog.text
 
 
 def test_ranks_that_torchrun_has_started_again_do_not_follow_the_address_of_those_that_died(
@@ -261,7 +181,7 @@ def test_a_secret_that_is_given_is_never_published(discover_on_both, caplog):
         MASTER_ADDR="127.0.0.1", LASGD_SECRET="correct horse battery"
     )
     assert (address, secret) == other == (address, Secret("correct horse battery"))
-    assert bootstrap.get("store").decode().split() == [address]
+    assert bootstrap.get("run/store").decode().split() == [address]
     assert caplog.text == ""
 
 
@@ -272,30 +192,53 @@ def test_a_rank_that_times_out_waiting_for_rank_0_names_it(discover_on_both):
         discover(dist.HashStore(), 1, 2, 0.05)
 
 
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("number", [signals.SIGKILL, signals.SIGSTOP])
-def test_a_rank_that_waits_for_others_learns_soon_that_the_store_is_gone(port, monkeypatch, number):
-    """However long it may wait, as for a rank that is in its last local step."""
-    monkeypatch.setattr(store_exchange, "MAX_STORE_OUTAGE_S", 1.0)
-    host = server.Process(target=host_store, args=(port,))
-    host.start()
-    try:
-        joins = [
-            lambda rank=rank: GlooTransport(dist.PrefixStore("run", client(port)), rank, 2, LIMIT_S)
-            for rank in range(2)
-        ]
-        first, second = raise_any(wait_all(joins))
-        os.kill(host.pid, number)
-        [error] = wait_all([lambda: first.wait_exchange("report", b"", 3600.0)])
-        assert isinstance(error, PeerError)
-        words = "has ended" if number == signal.SIGKILL else "does not answer"
-        assert (
-            f"rank 0 of 2: report: the host of the store, rank 0 or its launcher, {words}"
-            in str(error)
-        )
-        for group in (first, second):
-            group.leave()
-    finally:
-        host.kill()
-        host.join()
+@pytest.fixture
+def register() -> Callable[..., list]:
+    """Returns a function that registers one of three processes, and returns all contacts."""
+    with messengers(3) as created:
+        client = StoreClient(created[0]._relay_address, SECRET)
+
+        def wait_contacts(process: int, rank: int, world_size: int, timeout_s: float = LIMIT_S):
+            store = SharedStore(client, timeout_s)
+            return torchrun._wait_contacts(store, "run", created[process], rank, world_size)[0]
+
+        wait_contacts.store = SharedStore(client, LIMIT_S)
+        wait_contacts.store.check(["connected"])
+        yield wait_contacts
+        client.close()
+
+
+def test_a_rank_that_never_joins_is_named(register):
+    with pytest.raises(PeerError, match="rank 0 of 2: nothing from rank 1"):
+        register(0, 0, 2, timeout_s=1.0)
+
+
+def test_a_rank_that_is_taken_is_refused(register):
+    first, second = raise_any(wait_all([lambda: register(0, 0, 2), lambda: register(1, 1, 2)]))
+    assert first == second and len(set(first)) == 2
+    with pytest.raises(ConfigurationError, match="rank 1 of 2: RANK=1 is taken by another"):
+        register(2, 1, 2)
+
+
+def test_world_sizes_that_differ_are_named_on_both_ranks(register):
+    for error in wait_all([lambda: register(0, 0, 2), lambda: register(1, 1, 3)]):
+        assert isinstance(error, ConfigurationError) and "disagree on WORLD_SIZE" in str(error)
+
+
+def test_a_rank_with_another_protocol_version_is_named(register):
+    register.store.set("run/0", '[999, 2, ["aaaaaaaaaaaaaaaa"]]')
+    with pytest.raises(ConfigurationError, match="rank 0 has version 999 of the lasgd protocol"):
+        register(1, 1, 2)
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_cluster"), [(3e3, False), (67e3, False), (1e6, True)])
+def test_a_thin_link_is_no_cluster_although_a_burst_passes_at_once(
+    monkeypatch, bytes_per_s, is_cluster
+):
+    burst_bytes = 16_000
+    sent = []
+    clock = SimpleNamespace(perf_counter=lambda: max(0, sum(sent) - burst_bytes) / bytes_per_s)
+    monkeypatch.setattr(torchrun, "time", clock)
+    store = SimpleNamespace(set=lambda key, value: sent.append(len(value)))
+    assert torchrun._is_near(store) == is_cluster
+    assert clock.perf_counter() < 2

@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-import re
-import threading
-import time
-
 import pytest
 import torch
 import torch.distributed as dist
 
 from group_contract import GroupContract
-from helpers import LIMIT_S, raise_any, wait_all
+from helpers import LIMIT_S, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.rendezvous.torchrun import wait_transport
-from lasgd.library.communication.transport import gloo_process_group as gloo
-from lasgd.library.communication.transport.base import TransportOptions
 from lasgd.library.communication.transport.gloo_process_group import GlooProcessGroup
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
-from messengers import messengers
+from messengers import messengers, peers_of
 from scripted_network import ScriptedNetwork
 
 
@@ -28,15 +21,6 @@ class TestScripted(GroupContract):
     def make(self, world_size):
         network = ScriptedNetwork(world_size, deliver_at_once=True)
         return [lambda rank=rank: network.group(rank) for rank in range(world_size)]
-
-
-class TestC10d(GroupContract):
-    def make(self, world_size):
-        store = dist.HashStore()
-        return [
-            lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, world_size, 20.0)
-            for rank in range(world_size)
-        ]
 
 
 class TestZmqDirect(GroupContract):
@@ -48,105 +32,37 @@ class TestZmqDirect(GroupContract):
             yield
 
     def make(self, world_size):
-        contacts = [messenger.contact for messenger in self.messengers[:world_size]]
-        options = [
-            TransportOptions(messenger=each, contacts=contacts, channel="run")
-            for each in self.messengers
-        ]
-        return [lambda rank=rank: ZmqTransport(rank, options[rank]) for rank in range(world_size)]
+        peers = peers_of(self.messengers[:world_size])
+        return [lambda each=each: ZmqTransport(each) for each in peers]
+
+
+@pytest.mark.posix
+class TestGloo(TestZmqDirect):
+    def make(self, world_size):
+        peers = peers_of(self.messengers[:world_size])
+        return [lambda each=each: GlooTransport(each, LIMIT_S) for each in peers]
 
 
 class TestZmqRelayed(TestZmqDirect):
     is_relayed = True
 
 
-def test_a_rank_that_never_joins_is_named():
-    store = dist.HashStore()
-    joins = [
-        lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 3, 0.3)
-        for rank in (0, 2)
-    ]
-    for error in wait_all(joins):
-        assert isinstance(error, PeerError)
-        assert re.search(r"nothing from rank 1 after \d+\.\d+ s", str(error)), error
+@pytest.mark.posix
+def test_a_failure_while_gloo_connects_ends_the_wait_of_the_other_ranks(monkeypatch):
+    connect = dist.ProcessGroupGloo
 
-
-@pytest.mark.slow
-def test_a_rank_that_is_lost_while_gloo_connects_is_named_and_ends_in_time_itself(monkeypatch):
-    stuck = threading.Event()
-
-    class Gloo(dist.ProcessGroupGloo):
+    class Gloo(connect):
         def __init__(self, store, rank, world_size, options):
             if rank == 0:
                 raise RuntimeError("Connect timeout")
-            stuck.wait(20.0)
+            connect.__init__(self, store, rank, world_size, options)
 
     monkeypatch.setattr(dist, "ProcessGroupGloo", Gloo)
-    monkeypatch.setattr(gloo, "STORE_TIMEOUT_S", 2.5)
-    store = dist.HashStore()
-    joins = [
-        lambda rank=rank: GlooTransport(dist.PrefixStore("run", store), rank, 2, 1.0)
-        for rank in range(2)
-    ]
-    errors = wait_all(joins)
-    stuck.set()
+    with messengers(2) as created:
+        joins = [lambda each=each: GlooTransport(each, 10 * LIMIT_S) for each in peers_of(created)]
+        errors = wait_all(joins)
     assert all(isinstance(error, PeerError) for error in errors)
-    assert "rank 0 of 2: no Gloo connection to the other ranks: Connect timeout" in str(errors[0])
-    assert "silent: rank 1" in str(errors[0])
-    assert "rank 1 of 2: no Gloo connection to the other ranks: no answer within 3.5 s" in str(
-        errors[1]
-    )
-    assert "Rank 0 left: rank 0 of 2" in str(errors[1])
-
-
-def test_a_place_that_is_taken_is_refused_and_those_who_are_there_never_hear_of_it():
-    store = dist.HashStore()
-
-    def join(rank: int) -> GlooTransport:
-        return GlooTransport(dist.PrefixStore("run", store), rank, 2, 20.0)
-
-    groups = raise_any(wait_all([lambda: join(0), lambda: join(1)]))
-    with pytest.raises(
-        ConfigurationError, match=r"rank 1 of 2: RANK=1 is taken by process \d+ on .* its own RANK"
-    ):
-        join(1)
-    sums = [torch.ones(1), torch.ones(1)]
-    headers = [torch.zeros(1, dtype=torch.float64) for _ in groups]
-    raise_any(
-        wait_all(
-            [lambda r=r: groups[r].wait_all_reduce(headers[r], sums[r], 20.0) for r in range(2)]
-        )
-    )
-    assert [s.item() for s in sums] == [2.0, 2.0]
-    assert not any(group.failure_reports.has_failure() for group in groups)
-    wait_all([group.leave for group in groups])
-
-
-@pytest.mark.parametrize("first, other", [(2, 3), (3, 2)])
-def test_world_sizes_that_differ_are_named_on_the_rank_that_finds_out_and_told_to_the_others(
-    first, other
-):
-    store = dist.HashStore()
-    store.set("run/world_size", f"[{PROTOCOL_VERSION}, {first}, 0]")  # rank 0 is the first to come
-    sizes = (first, other)
-    begin_s = time.perf_counter()
-    errors = wait_all(
-        [
-            lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, sizes[r], LIMIT_S)
-            for r in range(2)
-        ]
-    )
-    assert time.perf_counter() - begin_s < LIMIT_S / 2  # at once, not after the time-out
-    words = f"ranks disagree on WORLD_SIZE: rank 0 has {first}, rank 1 has {other}"
-    assert isinstance(errors[1], ConfigurationError) and words in str(errors[1])
-    assert isinstance(errors[0], PeerError) and f"Rank 1 left: {words}" in str(errors[0])
-
-
-def test_a_rank_with_another_protocol_version_is_named_before_any_connection_is_made():
-    store = dist.HashStore()
-    store.set("world_size", "[999, 2, 0]")
-    with pytest.raises(ConfigurationError, match="rank 0 has version 999 of the lasgd protocol"):
-        GlooTransport(store, 1, 2, LIMIT_S)
+    assert "no Gloo connection to the other ranks: Connect timeout" in str(errors[0])
 
 
 @pytest.mark.parametrize(

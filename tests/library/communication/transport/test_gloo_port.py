@@ -15,10 +15,11 @@ import torch.distributed as dist
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.network import sockets
-from lasgd.library.communication.transport import gloo_port, gloo_transport
+from lasgd.library.communication.transport import gloo_port
 from lasgd.library.communication.transport.gloo_process_group import GlooProcessGroup
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.system import listeners
+from messengers import local_peers, messengers, peers_of
 
 fcntl = pytest.importorskip("fcntl", reason="needs Linux")
 pytestmark = pytest.mark.skipif(
@@ -27,12 +28,8 @@ pytestmark = pytest.mark.skipif(
 
 
 def groups(world_size: int = 2) -> list:
-    store = dist.HashStore()
-    joins = [
-        lambda r=r: GlooTransport(dist.PrefixStore("run", store), r, world_size, LIMIT_S)
-        for r in range(world_size)
-    ]
-    return wait_all(joins)
+    peers = local_peers(world_size)
+    return wait_all([lambda each=each: GlooTransport(each, LIMIT_S) for each in peers])
 
 
 def sums(members: list[GlooTransport]) -> list[float]:
@@ -70,7 +67,7 @@ def test_a_port_opened_by_another_thread_causes_a_retry_and_finally_a_warning(
         return create_device(**binding)
 
     monkeypatch.setattr(dist.ProcessGroupGloo, "create_device", create_with_collision)
-    _, block_ports = gloo_port.listen("127.0.0.1", [])
+    _, block_ports = gloo_port.listen("127.0.0.1")
     block_ports()
     for listener in unrelated:
         with listener:
@@ -101,41 +98,17 @@ def test_ports_are_blocked_after_the_rendezvous(ports):
     wait_all([member.leave for member in members])
 
 
-def test_a_peer_without_the_keys_is_detected():
-    members = raise_any(groups())
-    keys = members[0]._keys
-    wrong_keys = [keys[0], bytes(16)]
-    found = [
-        lambda m=m, k=k: m._process_group.authenticate_peers(k, m.rank, LIMIT_S)
-        for m, k in zip(members, (keys, wrong_keys), strict=True)
-    ]
-    assert wait_all(found) == [True, False]
-    found = [
-        lambda m=m: m._process_group.authenticate_peers(keys, m.rank, LIMIT_S) for m in members
-    ]
-    assert wait_all(found) == [True, True]
-    wait_all([member.leave for member in members])
+def test_a_peer_without_the_keys_fails_the_start_on_all_ranks(monkeypatch):
+    authenticate = GlooProcessGroup._authenticate
 
+    def with_wrong_key(self, keys, timeout_s):
+        if self.peers.rank == 1:
+            keys = [bytes(16), keys[1]]
+        authenticate(self, keys, timeout_s)
 
-@pytest.mark.parametrize("times", [1, 9])
-def test_ranks_connect_again_if_an_attacker_replaced_one_and_finally_raise(monkeypatch, times):
-    authenticate_peers, finds = GlooProcessGroup.authenticate_peers, []
-
-    def found(self, keys, rank, timeout_s):
-        is_sound = authenticate_peers(self, keys, rank, timeout_s)
-        if rank == 1:
-            finds.append(is_sound)
-        return is_sound and (rank == 0 or len(finds) > times)
-
-    monkeypatch.setattr(GlooProcessGroup, "authenticate_peers", found)
-    monkeypatch.setattr(gloo_transport, "MAX_CONNECT_ATTEMPTS", 2)
-    members = groups()
-    assert finds == [True, True]
-    if times == 1:
-        assert sums(raise_any(members)) == [2.0, 2.0]
-        wait_all([member.leave for member in members])
-    else:
-        for error in members:
-            assert isinstance(error, PeerError) and "a client without this run's secret" in str(
-                error
-            )
+    monkeypatch.setattr(GlooProcessGroup, "_authenticate", with_wrong_key)
+    with messengers(2) as created:
+        joins = [lambda each=each: GlooTransport(each, LIMIT_S) for each in peers_of(created)]
+        errors = wait_all(joins)
+    for error in errors:
+        assert isinstance(error, PeerError) and "a client without this run's secret" in str(error)

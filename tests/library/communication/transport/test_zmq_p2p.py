@@ -9,20 +9,17 @@ import torch
 
 from helpers import LIMIT_S
 from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.network.messenger import Messenger
 from lasgd.library.communication.transport import zmq_p2p
 from lasgd.library.communication.transport.zmq_p2p import _HEADER, ZmqP2PTransport
-from messengers import SECRET
+from messengers import messengers, peers_of
 from p2p_contract import P2PContract
 from scripted_network import ScriptedNetwork
 
 
-def zmq_transports(world_size: int) -> list[ZmqP2PTransport]:
-    messengers = [Messenger(SECRET, "127.0.0.1") for _ in range(world_size)]
-    contacts = [messenger.contact for messenger in messengers]
-    return [
-        ZmqP2PTransport(messenger, contacts, "p2p", owns_messenger=True) for messenger in messengers
-    ]
+@pytest.fixture
+def zmq_transports():
+    with messengers(4) as created:
+        yield lambda world_size: list(map(ZmqP2PTransport, peers_of(created[:world_size])))
 
 
 class TestScripted(P2PContract):
@@ -32,8 +29,9 @@ class TestScripted(P2PContract):
 
 
 class TestZmq(P2PContract):
-    def make(self, world_size):
-        return list(zmq_transports(world_size))
+    @pytest.fixture(autouse=True)
+    def network(self, zmq_transports):
+        self.make = zmq_transports
 
 
 @pytest.mark.parametrize(
@@ -48,10 +46,10 @@ class TestZmq(P2PContract):
     ],
     ids=range(6),
 )
-def test_a_malformed_message_is_dropped_also_if_it_comes_from_a_rank(content):
+def test_a_malformed_message_is_dropped_also_if_it_comes_from_a_rank(zmq_transports, content):
     first, second = zmq_transports(2)
     first.send(1, 0, None, 1.0, 1)
-    first._messenger.send(second._messenger.contact.name, "p2p", "0", content)
+    first._messenger.send(second._messenger.contact.name, "run p2p", "0", content)
     first.send(1, 0, None, 1.0, 2)
     received = [second.wait_receive(0, None, LIMIT_S) for _ in range(2)]
     assert [message.tag for message in received if message] == [1, 2]
@@ -59,10 +57,12 @@ def test_a_malformed_message_is_dropped_also_if_it_comes_from_a_rank(content):
         p2p.leave()
 
 
-def test_messages_for_a_rank_that_is_gone_are_an_error_before_they_fill_the_memory(monkeypatch):
+def test_messages_for_a_rank_that_is_gone_are_an_error_before_they_fill_the_memory(
+    zmq_transports, monkeypatch
+):
     monkeypatch.setattr(zmq_p2p, "MAX_QUEUED_MESSAGES", 2)
     first, second = zmq_transports(2)
-    second.leave()
+    second._messenger.close(flush=False)
     with pytest.raises(PeerError, match="rank 0: rank 1 has not read the last 2 messages"):
         for number in range(3):
             first.send(1, 0, torch.zeros(100_000), 1.0, number)

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import time
-from types import SimpleNamespace
 
 import pytest
 import torch
-import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, slow, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
@@ -15,21 +13,16 @@ from lasgd.library.communication.network import message_stream
 from lasgd.library.communication.network.congestion import CongestionWindow
 from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.network.sockets import listen, parse_address
-from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.transport import selection
-from lasgd.library.communication.transport.base import Segment, TransportOptions
+from lasgd.library.communication.transport.base import Segment
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.selection import TransportSelector, create_messenger
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
-from messengers import SECRET, messengers
+from messengers import SECRET, UNREACHABLE, messengers, peers_of
 
 
 def transports(created) -> list[ZmqTransport]:
-    contacts = [messenger.contact for messenger in created]
-    options = [
-        TransportOptions(messenger=messenger, contacts=contacts, channel="run")
-        for messenger in created
-    ]
-    return [ZmqTransport(rank, each) for rank, each in enumerate(options)]
+    return [ZmqTransport(peers) for peers in peers_of(created)]
 
 
 def all_reduce(transport, vector: torch.Tensor, timeout_s: float = LIMIT_S) -> torch.Tensor:
@@ -68,7 +61,9 @@ def test_a_transfer_may_take_longer_than_its_timeout_while_data_moves(monkeypatc
             CongestionWindow()
         )
         begin_s = time.perf_counter()
-        raise_any(wait_all([lambda t=t: t.wait_broadcast(tensors[t.rank], 0, 1.5) for t in pair]))
+        rows = [[tensor, torch.zeros(0)] for tensor in tensors]
+        calls = [lambda t=t: t.wait_all_gather(rows[0][t.rank], rows[t.rank], 1.5) for t in pair]
+        raise_any(wait_all(calls))
         assert time.perf_counter() - begin_s > 2.5 and tensors[1].all()
 
 
@@ -108,7 +103,7 @@ def test_a_row_of_the_wrong_length_is_an_error_that_names_its_sender(sent, expec
     assert all(isinstance(error, PeerError) and "rank 1 has sent" in str(error) for error in errors)
 
 
-def test_successive_status_headers_arrive_bit_for_bit_although_only_their_changes_travel():
+def test_successive_status_headers_arrive_bit_for_bit():
     generator = torch.Generator().manual_seed(0)
     tables = [
         torch.randint(2**62, (3, width), generator=generator) for width in (25, 25, 1, 25, 25)
@@ -126,68 +121,38 @@ def test_successive_status_headers_arrive_bit_for_bit_although_only_their_change
 
 
 @pytest.mark.parametrize(
-    "names, hosts, max_round_trip_s, expected",
+    "names, hosts, in_cluster, is_reachable, expected",
     [
-        (("auto", "auto"), "aa", 0.0, "Gloo, not encrypted, on loopback"),
-        (("auto", "auto"), "ab", 10.0, "Gloo, not encrypted. Outside"),
-        (("auto", "auto"), "ab", 0.0, "ZeroMQ, encrypted"),
-        (("zeromq", "zeromq"), "aa", 10.0, "ZeroMQ, encrypted"),
-        (("gloo", "zeromq"), "aa", 10.0, None),
+        (("auto", "auto"), "aa", (False, False), True, "Gloo, not encrypted, on loopback"),
+        (("auto", "auto"), "ab", (True, True), True, "Gloo, not encrypted. Outside"),
+        (("auto", "auto"), "ab", (True, False), True, "ZeroMQ, encrypted"),
+        (("auto", "auto"), "ab", (True, True), False, "ZeroMQ, encrypted"),
+        (("gloo", "gloo"), "ab", (False, False), False, "ZeroMQ, encrypted and authenticated, be"),
+        (("gloo", "zeromq"), "aa", (True, True), True, "ZeroMQ, encrypted"),
     ],
 )
-def test_a_static_run_is_encrypted_unless_it_is_in_a_cluster(
-    monkeypatch, caplog, names, hosts, max_round_trip_s, expected
+@pytest.mark.posix
+def test_a_run_is_encrypted_unless_all_ranks_vote_for_gloo(
+    monkeypatch, caplog, names, hosts, in_cluster, is_reachable, expected
 ):
-    machine_ids = iter(hosts)
-    monkeypatch.setattr(
-        "lasgd.library.communication.network.messenger.machine_id",
-        lambda address: next(machine_ids),
-    )
-    monkeypatch.setattr(selection, "MAX_CLUSTER_ROUND_TRIP_S", max_round_trip_s)
-    monkeypatch.setattr(selection, "MAX_PROBE_S", LIMIT_S)
-    monkeypatch.setattr(selection, "FAR_ROUND_TRIP_S", LIMIT_S)
     monkeypatch.setattr(selection, "_logged", set())
-    store = dist.HashStore()
 
     def train(rank: int) -> float:
-        transport = TransportSelector(names[rank])(store, rank, 2, LIMIT_S, options)
+        peers = Peers(created[rank], contacts, "run", is_in_cluster=in_cluster[rank])
+        transport = TransportSelector(names[rank])(peers, LIMIT_S)
         total = all_reduce(transport, torch.ones(1)).item()
         transport.leave()
         return total
 
-    with StoreServer("127.0.0.1", 0, SECRET) as server:
-        options = TransportOptions(relay=(server.address, SECRET))
+    with messengers(2) as created:
+        contacts = [
+            messenger.contact._replace(host=host, gloo_build="Linux 2.9")
+            for messenger, host in zip(created, hosts, strict=True)
+        ]
+        if not is_reachable:
+            contacts[1] = contacts[1]._replace(address=UNREACHABLE)
         results = wait_all([lambda: train(0), lambda: train(1)])
-    if expected is None:
-        assert any("ranks disagree on transport" in str(result) for result in results)
-    else:
-        assert results == [2.0, 2.0] and f"transport: {expected}" in caplog.text
-
-
-@pytest.mark.parametrize(("bytes_per_s", "is_cluster"), [(3e3, False), (67e3, False), (1e6, True)])
-def test_a_thin_link_is_no_cluster_although_a_burst_passes_at_once(
-    monkeypatch, bytes_per_s, is_cluster
-):
-    burst_bytes = 16_000
-    sent = []
-    clock = SimpleNamespace(perf_counter=lambda: max(0, sum(sent) - burst_bytes) / bytes_per_s)
-    monkeypatch.setattr(selection, "time", clock)
-    exchange = SimpleNamespace(
-        round_trip_s=0.0,
-        failure_reports=SimpleNamespace(has_failure=lambda: sent.append(100)),
-        publish=lambda topic, value, timeout_s: sent.append(len(value)),
-    )
-    assert selection._is_near_store(exchange, "127.0.0.1", LIMIT_S) == is_cluster
-    assert clock.perf_counter() < 2
-
-
-def test_an_elastic_run_on_several_hosts_is_encrypted_however_close_they_are():
-    with messengers(2) as (first, second):
-        contacts = [first.contact, second.contact._replace(host="another")]
-        options = TransportOptions(messenger=first, contacts=contacts, channel="run")
-        assert isinstance(
-            TransportSelector()(dist.HashStore(), 0, 2, LIMIT_S, options), ZmqTransport
-        )
+    assert results == [2.0, 2.0] and f"transport: {expected}" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -206,8 +171,7 @@ def test_only_linux_ranks_with_one_release_of_gloo_choose_it(systems):
             messenger.contact._replace(gloo_build=system)
             for messenger, system in zip(created, systems, strict=True)
         ]
-        options = TransportOptions(messenger=created[0], contacts=contacts, channel="run")
-        arguments = (dist.HashStore(), 0, 2, LIMIT_S, options)
+        arguments = (Peers(created[0], contacts, "run"), LIMIT_S)
         assert isinstance(TransportSelector()(*arguments), ZmqTransport)
         if systems[0] != systems[1]:
             with pytest.raises(ConfigurationError, match="needs the same operating system"):
@@ -219,9 +183,9 @@ def test_a_collective_fails_when_its_silent_peer_is_forgotten(monkeypatch):
     """That happens at once on a machine whose monotonic clock has counted a long sleep."""
     monkeypatch.setattr("lasgd.library.communication.network.messenger.FORGET_S", 1.5)
     with messengers(1) as [own]:
-        options = TransportOptions(messenger=own, contacts=[own.contact, Contact("ab" * 8)])
+        peers = Peers(own, [own.contact, Contact("ab" * 8)], "run")
         with pytest.raises(PeerError, match="Silent: rank 1"):
-            ZmqTransport(0, options).wait_exchange("topic", b"", 10 * LIMIT_S)
+            peers.wait_exchange("topic", b"", 10 * LIMIT_S)
 
 
 def test_a_rank_takes_the_next_free_mapped_port_and_announces_its_public_address(monkeypatch):

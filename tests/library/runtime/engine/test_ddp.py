@@ -11,7 +11,6 @@ import time
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import nn
 
 import lasgd
@@ -29,6 +28,7 @@ from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.run_state import EndReason
 from lasgd.library.runtime.engine.ddp import GradientSyncedReplica
+from messengers import local_peers
 
 
 def step(call, optimizer, seed: int) -> None:
@@ -48,7 +48,7 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
 
     `slow` goes to EmulatedLink.
     """
-    store = dist.HashStore()
+    peers = local_peers(n)
     models = [make() for _ in range(n)]
     options = {
         "samples": 24,
@@ -60,7 +60,7 @@ def run_ranks(loop=until_finished, make=small_model, n=2, slow=None, **options):
     }
 
     def rank(r):
-        group = GlooTransport(dist.PrefixStore("run", store), r, n, LIMIT_S)
+        group = GlooTransport(peers[r], LIMIT_S)
         if slow is not None:
             group = DelayedTransport(group, EmulatedLink(slow, n))
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.05, momentum=0.9)

@@ -17,7 +17,7 @@ from lasgd.library.common.errors import PeerError
 from lasgd.library.core import end_plan
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.compressed_all_reduce import CompressedRound
-from lasgd.library.runtime.membership.forwarding import wait_forwarded
+from lasgd.library.runtime.membership.broadcast import _wait_forwarded
 from scripted_network import ScriptedNetwork, ScriptedTransport
 from simulated_device import current_device
 from simulated_devices import also_on_devices
@@ -45,11 +45,11 @@ def dense(monkeypatch) -> list[int]:
 
     monkeypatch.setattr(ScriptedTransport, "wait_all_reduce", recorded)
 
-    def forwarded(group, chain, chunk_sizes, *arguments):
-        sizes.extend(chunk_sizes)
-        return wait_forwarded(group, chain, chunk_sizes, *arguments)
+    def forwarded(group, chain, tensors, total_bytes, *arguments):
+        sizes.append(total_bytes)
+        return _wait_forwarded(group, chain, tensors, total_bytes, *arguments)
 
-    monkeypatch.setattr("lasgd.library.runtime.membership.broadcast.wait_forwarded", forwarded)
+    monkeypatch.setattr("lasgd.library.runtime.membership.broadcast._wait_forwarded", forwarded)
     return sizes
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 
 import pytest
@@ -12,9 +11,9 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, raise_any, train_step, values, wait_all, write_state
 from lasgd.library.checkpoint.transfer import wait_newest
+from lasgd.library.common.errors import PeerError
 from lasgd.library.common.transfer_progress import TransferProgress
-from lasgd.library.communication.network.messenger import LinkStatus
-from lasgd.library.runtime.membership.broadcast import PIECE_BYTES, Pieces, _cut, wait_broadcast
+from lasgd.library.runtime.membership.broadcast import MIN_CHUNK_BYTES, wait_broadcast
 from scripted_network import ScriptedNetwork, ScriptedTransport
 
 
@@ -54,18 +53,58 @@ def adapted_model(base_seed: int, adapter_seed: int) -> nn.Sequential:
     return model
 
 
-def test_each_rank_receives_only_the_pieces_that_it_lacks(received):
-    large, small = torch.randn(PIECE_BYTES), torch.arange(5)  # four pieces, and one
-    tensors = [[large.clone(), small.clone()] for _ in range(4)]
-    tensors[0][0][-1] = tensors[3][0][0] = tensors[3][1][0] = 7
+def test_only_the_tensors_that_differ_travel_and_only_to_ranks_that_lack_some(received):
+    wanted = [torch.randn(100_000), torch.arange(5), torch.randn(7)]
+    tensors = [[tensor.clone() for tensor in wanted] for _ in range(4)]
+    tensors[0][0][-1] = tensors[3][1][0] = 7
     on_all_ranks(4, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S, source=1))
-    assert all(torch.equal(own[0], large) and torch.equal(own[1], small) for own in tensors)
-    assert [received[rank] for rank in range(4)] == [PIECE_BYTES, 0, 0, PIECE_BYTES + small.nbytes]
+    assert all(all(map(torch.equal, own, wanted)) for own in tensors)
+    differing_bytes = wanted[0].nbytes + wanted[1].nbytes
+    assert [received[rank] for rank in range(4)] == [differing_bytes, 0, 0, differing_bytes]
+
+
+def test_known_tensors_do_not_travel_and_a_rank_may_want_none(received):
+    wanted = [torch.randn(100), torch.randn(3)]
+    tensors = [wanted, [], [torch.zeros(100), torch.zeros(3)]]
+    known = [wanted[0].view(10, 10)]
+    on_all_ranks(3, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S, known=known))
+    assert all(map(torch.equal, tensors[2], wanted))
+    assert [received[rank] for rank in range(3)] == [0, 0, wanted[1].nbytes]
+
+
+def test_a_rank_with_another_precision_converts_what_it_receives():
+    weights = torch.randn(3, 5)
+    tensors = [[torch.tensor([True]), weights], [torch.tensor([False]), torch.zeros(3, 5).half()]]
+    on_all_ranks(2, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S))
+    assert tensors[1][0].item() and torch.equal(tensors[1][1], weights.half())
+
+
+def test_an_interrupted_transfer_keeps_the_complete_tensors_and_writes_no_part_of_another(
+    monkeypatch,
+):
+    all_to_all = ScriptedTransport.wait_all_to_all
+    steps = Counter()
+
+    def fail_in_third_step(self, *arguments):
+        steps[self.rank] += 1
+        if steps[self.rank] == 3:
+            raise PeerError("lost")
+        return all_to_all(self, *arguments)
+
+    def rank(group: lasgd.RankGroup) -> None:
+        with pytest.raises(PeerError, match="lost"):
+            wait_broadcast(group, tensors[group.rank], LIMIT_S)
+
+    monkeypatch.setattr(ScriptedTransport, "wait_all_to_all", fail_in_third_step)
+    size = 3 * MIN_CHUNK_BYTES // 8  # one and a half chunks
+    tensors = [[torch.full((size,), value) for _ in range(2)] for value in (1.0, 0.0)]
+    on_all_ranks(2, rank)
+    assert tensors[1][0].all() and not tensors[1][1].any()
 
 
 def sent_in_models(n: int, source: int) -> list[float]:
-    """Broadcasts 32 pieces and a few bytes, and returns how many copies each rank has sent."""
-    tensors = [torch.full((8 * PIECE_BYTES + 3,), -1.0) for _ in range(n)]
+    """Broadcasts 32 chunks and a few bytes, and returns how many copies each rank has sent."""
+    tensors = [torch.full((8 * MIN_CHUNK_BYTES + 3,), -1.0) for _ in range(n)]
     expected = tensors[source].uniform_().clone()
 
     def rank(group: lasgd.RankGroup) -> float:
@@ -82,40 +121,6 @@ def test_no_rank_sends_more_than_one_copy_however_many_receive_it(n):
     # The last rank of the chain only receives. The tolerance is for the headers.
     expected = [0] + [1] * (n - 1)
     assert sorted(sent_in_models(n, source=1)) == pytest.approx(expected, abs=0.001)
-
-
-@pytest.mark.parametrize(
-    ("rates", "expected"),
-    [
-        pytest.param([9e6, 9e6, 1e5, 9e6], [1, 2, 0, 0], id="its predecessor sends instead"),
-        pytest.param([9e6, 1e5, 1e5, 1e5], [3, 0, 0, 0], id="only the source is fast"),
-        pytest.param([9e6, 9e6, 4e6, 9e6], [1, 1, 1, 0], id="a small difference"),
-        pytest.param([9e6, math.nan, -1, 9e6], [1, 1, 1, 0], id="absurd rates"),
-    ],
-)
-def test_a_receiver_with_a_thin_uplink_stops_forwarding(monkeypatch, rates, expected):
-    def links(self) -> dict[int, LinkStatus]:
-        status = LinkStatus(bytes_per_s=rates[self.rank])
-        return {peer: status for peer in range(4) if peer != self.rank}
-
-    monkeypatch.setattr(ScriptedTransport, "links", links)
-    # It forwards one of the 32 chunks before its rate is known.
-    assert sent_in_models(4, source=0) == pytest.approx(expected, abs=2.1 / 32)
-
-
-def test_chunks_have_equal_sizes_whatever_the_sizes_of_the_tensors():
-    chunks = _cut(range(4), [208, 208, 3, 400], chunk_bytes=256)
-    assert [sum(span.size for span in spans) for spans in chunks] == [256, 243, 256, 64]
-    assert all(span.begin % 16 == 0 for spans in chunks for span in spans)
-
-
-def test_a_piece_whose_transfer_is_interrupted_has_the_digest_of_what_it_holds():
-    tensor, wanted = torch.zeros(8), Pieces([torch.ones(8)])
-    pieces = Pieces([tensor])
-    assert pieces.digests != wanted.digests
-    pieces.write(0, wanted.views[0][:16], wanted.digests[0])
-    pieces.flush()
-    assert tensor.sum() == 4 and pieces.digests == Pieces([tensor]).digests
 
 
 def test_tensors_of_any_dtype_and_strides_arrive_and_the_source_may_be_in_a_backward_pass():
@@ -137,7 +142,7 @@ def test_tensors_of_any_dtype_and_strides_arrive_and_the_source_may_be_in_a_back
     assert all(map(torch.equal, tensors[1], make(0)))
 
 
-def test_ranks_with_equal_weights_start_after_exchanging_precisions_and_digests(received):
+def test_ranks_with_equal_weights_start_after_exchanging_only_settings_and_digests(received):
     models = [adapted_model(0, 0) for _ in range(3)]
 
     def rank(group: lasgd.RankGroup) -> None:
@@ -148,11 +153,11 @@ def test_ranks_with_equal_weights_start_after_exchanging_precisions_and_digests(
 
     on_all_ranks(3, rank)
     assert received.keys() == {"exchanges", "exchanged"}
-    assert received["exchanges"] == 2 and received["exchanged"] < 110
+    assert received["exchanged"] < 1000
 
 
 def test_a_checkpoint_travels_without_the_weights_that_the_receiver_has(received, tmp_path):
-    models = [adapted_model(0, 0), adapted_model(0, 1), adapted_model(1, 1)]
+    models = [adapted_model(0, 0), adapted_model(0, 1), adapted_model(0, 2)]
     path = write_state(tmp_path / "0", 1, models[0].state_dict())
 
     def rank(group: lasgd.RankGroup):
@@ -160,7 +165,7 @@ def test_a_checkpoint_travels_without_the_weights_that_the_receiver_has(received
         return wait_newest(group, tmp_path / str(group.rank), known, LIMIT_S, print).path
 
     assert {copy.read_bytes() for copy in on_all_ranks(3, rank)} == {path.read_bytes()}
-    assert 0 < received[1] < 5000 and received[2] == path.stat().st_size
+    assert 0 < received[1] < 5000 and 0 < received[2] < 5000
 
 
 def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_rank_has(

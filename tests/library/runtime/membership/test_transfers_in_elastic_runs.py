@@ -9,7 +9,6 @@ import math
 import shutil
 import threading
 import time
-from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -32,18 +31,16 @@ from lasgd.library.core.replica_health import Health
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.run_files import CheckpointedRunFiles
 from lasgd.library.runtime.membership import broadcast
-from lasgd.library.runtime.membership.forwarding import wait_forwarded
 from lasgd.library.runtime.membership.frozen_weights import _wait_responsive
 from lasgd.library.runtime.membership.manager import MembershipManager
-from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 from messengers import messengers
 from training_runs import wait_until
 
-FROZEN = 10 * broadcast.PIECE_BYTES // 4
+FROZEN = 10 * broadcast.MIN_CHUNK_BYTES // 4
 
 
 class Rank(threading.Thread):
-    """Trains 140 kB of parameters in int8 rounds by default. Its other ten pieces are frozen."""
+    """Trains 140 kB of parameters in int8 rounds by default. Its other ten chunks are frozen."""
 
     def __init__(self, address: str, number: int, seed: int, wire: str = "int8", **options: Any):
         super().__init__(daemon=True)
@@ -160,124 +157,20 @@ def lose_first_sender(monkeypatch, run: Run, after_chunks: int) -> list[int]:
     """
     sizes = []
 
-    def failing(group, chain, *arguments):
-        for number, chunk in wait_forwarded(group, chain, *arguments):
-            if group.members[chain[0]] == group.rank:
-                sizes.append(chunk.nbytes)
-                if len(sizes) == after_chunks:
-                    run.ranks[group.rank].group.leave()
-                    raise PeerError("killed")
-            yield number, chunk
+    wait_all_to_all = lasgd.RankGroup.wait_all_to_all
 
-    monkeypatch.setattr(broadcast, "wait_forwarded", failing)
+    def failing(group, header, sent, received, timeout_s):
+        times_s = wait_all_to_all(group, header, sent, received, timeout_s)
+        is_source = not any(row.nbytes for row in received)
+        if is_source and (n_bytes := sum(row.nbytes for row in sent)):
+            sizes.append(n_bytes)
+            if len(sizes) == after_chunks:
+                run.ranks[group.rank].group.leave()
+                raise PeerError("killed")
+        return times_s
+
+    monkeypatch.setattr(lasgd.RankGroup, "wait_all_to_all", failing)
     return sizes
-
-
-@pytest.mark.slow
-def test_a_join_stays_quantized_and_continues_from_another_member_if_its_senders_are_lost(
-    monkeypatch, fp32_rounds
-):
-    sent, send_pieces = [], MeanTransfer._send_pieces
-
-    def failing(self, peer, exchange, round_bytes):
-        # A member that has missed the round in which the first sender was lost gets pieces too.
-        if peer == 3:
-            sent.append(len(exchange.missing))
-            if len(sent) == 5:
-                self._group.leave()
-        send_pieces(self, peer, exchange, 0)
-
-    monkeypatch.setattr(MeanTransfer, "_send_pieces", failing)
-    monkeypatch.setattr("lasgd.library.runtime.membership.mean_transfer.SHARE_OF_LINK", 0.0)
-    with elastic_run(monkeypatch, 3) as run:
-        for rank in run.start(0, 0, 0):
-            rank.wait_training()
-        sizes = lose_first_sender(monkeypatch, run, after_chunks=4)
-        run.start(1)[0].wait_training()
-        run.finish(lost=2)
-    assert fp32_rounds == []
-    assert sum(sizes) <= 4 * FROZEN + broadcast.PIECE_BYTES, "one chunk may have been in flight"
-    assert sent[:5] == [9, 8, 7, 6, 5] and sent[-1] == 1
-
-
-@pytest.mark.slow
-def test_a_corrupted_reference_is_noticed_and_only_what_differs_is_sent_again(monkeypatch, caplog):
-    sizes, send = [], MeanTransfer._send
-
-    def corrupting(self, peer, data):
-        if isinstance(data, memoryview):
-            data[2] ^= not sizes
-            sizes.append(len(data))
-        send(self, peer, data)
-
-    monkeypatch.setattr(MeanTransfer, "_send", corrupting)
-    with elastic_run(monkeypatch, 1) as run:
-        run.start(0)[0].wait_training()
-        run.start(0)[0].wait_training()
-        [first, _] = run.finish()
-    assert "the mean that it has assembled differs from that of rank 0" in caplog.text
-    again = sum(sizes) - first.averaging.runtime.replica.latest_mean.view().nbytes
-    assert 0 < again <= 2**14, "only that piece"
-
-
-def test_a_joining_rank_has_one_mean_and_no_round_waits_for_all_of_it_to_be_hashed(monkeypatch):
-    hashed, means = Counter(), []
-    wait_updated, current_digest = MeanTransfer.wait_updated, broadcast.Pieces.current_digest
-
-    def recording(self, *arguments):
-        if self._is_receiving:
-            means.append((self._all_reduce.latest, self._replica.latest_mean.values))
-        return wait_updated(self, *arguments)
-
-    def counting(self, index):
-        averagings = [rank.averaging for rank in run.ranks[:1] if rank.averaging]
-        for runtime in (averaging.runtime for averaging in averagings):
-            if self is runtime.workers.communicator._membership._mean_transfer._pieces:
-                hashed[runtime.run_state.round] += 1
-        return current_digest(self, index)
-
-    monkeypatch.setattr(MeanTransfer, "wait_updated", recording)
-    monkeypatch.setattr(broadcast.Pieces, "current_digest", counting)
-    monkeypatch.setattr("lasgd.library.runtime.membership.mean_transfer.MIN_COMPARED_BYTES", 0)
-    with elastic_run(monkeypatch, 1) as run:
-        run.start(0)[0].wait_training()
-        run.start(0)[0].wait_training()
-        run.finish()
-    assert means and all(updated is own for updated, own in means)
-    assert sum(hashed.values()) == 2 * 9, "each piece before and after its transfer"
-    assert max(hashed.values()) == 2
-
-
-@pytest.mark.slow
-def test_a_rank_that_has_missed_a_round_receives_only_that_fragment_and_keeps_its_progress(
-    monkeypatch, fp32_rounds
-):
-    counts, wait_updated, send_pieces = [], MeanTransfer.wait_updated, MeanTransfer._send_pieces
-
-    def failing(self, *arguments):
-        if self._group.rank == 2 and self._run_state.round >= 10 and not counts:
-            counts.append(0)
-            self._fail("the round has failed on this rank only")
-        return wait_updated(self, *arguments)
-
-    monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
-    monkeypatch.setattr(
-        MeanTransfer,
-        "_send_pieces",
-        lambda *each: (counts.append(len(each[2].missing)), send_pieces(*each)),
-    )
-    monkeypatch.setattr("lasgd.library.runtime.membership.manager.MAX_STEPS_ALONE", 10**9)
-    monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
-    with elastic_run(monkeypatch, 3) as run:
-        for rank in run.start(0, 0, 0):
-            rank.wait_training(15)
-        ranks = run.finish()
-    assert {
-        (each.rank, each.health)
-        for each in ranks[0].averaging.runtime.run_state.membership.health_incidents
-    } == {(2, Health.RETURNING)}
-    assert 3 <= max(counts) <= 4, "a third of nine pieces"
-    assert fp32_rounds == []
 
 
 @pytest.mark.slow
@@ -303,7 +196,6 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
 
     monkeypatch.setattr(MembershipManager, "wait_mean", failing)
     monkeypatch.setattr(SharedRunState, "set_members", poisoning)
-    monkeypatch.setattr("lasgd.library.runtime.membership.manager.MAX_STEPS_ALONE", 10**9)
     monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
     with elastic_run(monkeypatch, 2) as run:
         for rank in run.start(0, 0, wire=wire):
@@ -318,38 +210,17 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("behind", [{2}, {0, 1}])
-def test_a_missed_sparse_round_is_replayed_without_sending_any_weights(monkeypatch, behind):
-    failed, pieces = set(), []
-    wait_updated, send_pieces = MeanTransfer.wait_updated, MeanTransfer._send_pieces
-
-    def failing(self, update, begin, *arguments):
-        # The output layer is in the last fragment. Its updates are so large that they are rescaled
-        # for compression.
-        is_rescaled = (
-            self._run_state.scales.exponents and begin == self._replica.fragments[-1].begin
-        )
-        if self._group.rank in behind - failed and self._run_state.round >= 10 and is_rescaled:
-            failed.add(self._group.rank)
-            self._fail("the round has failed on this rank only")
-        return wait_updated(self, update, begin, *arguments)
-
-    monkeypatch.setattr(MeanTransfer, "wait_updated", failing)
-    monkeypatch.setattr(
-        MeanTransfer, "_send_pieces", lambda *each: (pieces.append(each), send_pieces(*each))
-    )
-    monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
-    with elastic_run(monkeypatch, 3) as run:
-        for rank in run.start(0, 0, 0, wire="sparse"):
+def test_a_joining_rank_gets_the_frozen_weights_from_another_member_if_its_sender_is_lost(
+    monkeypatch,
+):
+    with elastic_run(monkeypatch, 2) as run:
+        for rank in run.start(0, 0):
             rank.wait_training()
-        wait_until(lambda: failed, "a round fails")
-        for rank in run.ranks:
-            rank.wait_training(10)
-        ranks = run.finish()
-    assert {
-        each.rank for each in ranks[0].averaging.runtime.run_state.membership.health_incidents
-    } <= behind
-    assert pieces == []
+        lose_first_sender(monkeypatch, run, after_chunks=4)
+        [joiner] = run.start(1)
+        joiner.wait_training()
+        run.finish(lost=1)
+    assert torch.equal(joiner.model.base, run.ranks[0].model.base)
 
 
 @pytest.mark.slow
@@ -361,19 +232,24 @@ def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch
             rank.wait_training()
         run.start(1, wire="sparse")[0].wait_training(10)
         ranks = run.finish()
-    assert fp32_rounds == []
+    # One cycle brings it the mean, and a few more rounds pass until it has merged that.
+    assert 3 <= fp32_rounds.count(2) < ranks[2].averaging.runtime.run_state.round - 10
     assert torch.equal(
         ranks[2].averaging.runtime.replica.parameters(),
         ranks[2].averaging.runtime.replica.latest_mean.view(),
     )
 
 
-def test_the_initial_weights_come_from_a_rank_that_has_them_if_the_first_one_is_lost(monkeypatch):
+def test_ranks_warn_and_start_alike_if_the_source_of_the_initial_weights_is_lost(
+    monkeypatch, caplog
+):
     with elastic_run(monkeypatch, 3) as run:
         lose_first_sender(monkeypatch, run, after_chunks=4)
         run.start(0, 1, 0)
         run.ranks[1].wait_training()
-        assert all(torch.equal(rank.at_start, run.ranks[0].initial) for rank in run.finish(lost=1))
+        second, third = run.finish(lost=1)
+    assert torch.equal(second.at_start, third.at_start)
+    assert "rank 0 was lost while it sent the initial weights" in caplog.text
 
 
 def save_checkpoint(monkeypatch, folder) -> Rank:
@@ -397,17 +273,13 @@ def test_a_checkpoint_comes_from_another_rank_if_its_sender_is_lost(monkeypatch,
     first = save_checkpoint(monkeypatch, tmp_path / "0")
     shutil.copytree(tmp_path / "0" / "checkpoints", tmp_path / "1" / "checkpoints")
     with elastic_run(monkeypatch, 3) as run:
-        sizes = lose_first_sender(monkeypatch, run, after_chunks=4)
+        lose_first_sender(monkeypatch, run, after_chunks=4)
         [last] = [run.start(1, run=tmp_path / str(number)) for number in range(3)][-1]
         last.wait_training()
         run.finish(lost=1)
     assert (
         torch.equal(last.at_start[:FROZEN], first.initial[:FROZEN])
         and last.averaging.runtime.run_state.resumed_samples
-    )
-    assert (
-        sum(sizes)
-        < next((tmp_path / "0").rglob("0*.safetensors")).stat().st_size + 2 * broadcast.PIECE_BYTES
     )
 
 

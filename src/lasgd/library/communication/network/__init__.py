@@ -6,8 +6,7 @@ One server, on the only port that must be reachable, hosts the key-value store a
     key_value_service     the operations of the store
     relay                 forwards packets between processes that cannot connect to each other
     store_client          the client
-    store                 the interface `Store`, a subset of `torch.distributed.Store`
-    shared_store          its implementation on the client
+    shared_store          the operations of the store on the client
 
 Tensors travel as messages between processes:
 

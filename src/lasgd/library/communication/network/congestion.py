@@ -18,6 +18,7 @@ import math
 MIN_WINDOW_BYTES = 2**12
 INITIAL_WINDOW_BYTES = 2**15
 MAX_WINDOW_BYTES = 2**24
+"""It also bounds what the relay holds for a pair of processes."""
 TARGET_DELAY_S = 0.4
 """The accepted queueing delay, in addition to one round trip. It includes TCP's own pacing and
 retransmissions, so a lower target leaves the link idle."""
@@ -92,14 +93,12 @@ class CongestionWindow:
         measured."""
         self._max_queueing_s = math.inf
         self._drained_s = self._queueing_s = 0.0
-        self.change_path(MAX_WINDOW_BYTES)
+        self.change_path()
 
-    def change_path(self, max_bytes: int) -> None:
-        """Forgets the measured delays, and limits the window to `max_bytes`."""
+    def change_path(self) -> None:
+        """Forgets the measured delays."""
         self.round_trips = RecentRange(DELAY_HISTORY_S)
         self._delays = RecentRange(DELAY_HISTORY_S)
-        self._max_bytes = max_bytes
-        self.size_bytes = min(self.size_bytes, max_bytes)
 
     def limit_queueing(self, max_s: float) -> None:
         """Lowers the accepted queueing delay, so that this path yields to others on its link."""
@@ -136,4 +135,4 @@ class CongestionWindow:
         # The additive term makes the flows that share a link converge to equal windows.
         if is_limiting or gain < 0:
             size = self.size_bytes + n_bytes * (gain + MIN_WINDOW_BYTES / 2 / self.size_bytes)
-            self.size_bytes = min(self._max_bytes, max(MIN_WINDOW_BYTES, size))
+            self.size_bytes = min(MAX_WINDOW_BYTES, max(MIN_WINDOW_BYTES, size))

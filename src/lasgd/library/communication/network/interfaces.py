@@ -1,9 +1,8 @@
 """Selects the IP address at which other ranks reach this host.
 
 Gloo resolves the host name by default, which is unreliable: on Debian it maps to 127.0.1.1. This
-module uses the routing table instead. Each rank publishes the source address of its route to
-MASTER_ADDR. On the master host that may be a loopback address, in which case the route to a rank on
-another host is used.
+module uses the routing table instead. Each rank listens on the source address of its route to the
+run's store.
 """
 
 from __future__ import annotations
@@ -12,16 +11,14 @@ import ipaddress
 import itertools
 import os
 import socket
-from collections.abc import Sequence
 
 import psutil
 
-from lasgd.library.common.errors import PeerError, format_ranks
+from lasgd.library.common.errors import PeerError
 
 LOOPBACK = "127.0.0.1"
 _EXTERNAL_ADDRESS = "192.0.2.1"  # reserved by RFC 5737; used only for a route lookup
 _PROBE_PORT = 9  # any port will do
-_MAX_LISTED_ADDRESSES = 8
 
 
 def configured_interface() -> str | None:
@@ -74,41 +71,6 @@ def _route_source(remote_host: str) -> str:
         f"this machine cannot reach {remote_host} (MASTER_ADDR): "
         f"{last_error.strerror or last_error}"
     ) from last_error
-
-
-def advertised_address(local: str, rank_addresses: Sequence[str]) -> str:
-    """Returns the address at which other ranks reach this host.
-
-    `local` is this rank's `local_address`, and `rank_addresses` are those of all ranks.
-
-    If all ranks are on one host, this is a loopback address, which other hosts cannot reach. Raises
-    PeerError if a rank has published an invalid address.
-    """
-    if len(set(rank_addresses)) == 1:
-        return local if is_loopback(local) else LOOPBACK
-    remote = [address for address in rank_addresses if not is_loopback(address)]
-    if is_loopback(local) and remote:
-        # This is the master's host, on which MASTER_ADDR resolves to loopback.
-        return local_address(remote[0])
-    return local
-
-
-def interface_of(address: str) -> str:
-    """Returns the name of the interface that has `address`, or "" if it is unknown."""
-    return next((name for name, addresses in interfaces().items() if address in addresses), "")
-
-
-def format_rank_addresses(addresses: Sequence[str]) -> str:
-    """Formats one address per rank, as in `ranks 0, 1 at 10.0.0.1 (eth0); rank 2 at ...`."""
-    ranks: dict[str, list[int]] = {}
-    for rank, address in enumerate(addresses):
-        ranks.setdefault(address, []).append(rank)
-    groups = [f"{format_ranks(group)} at {address}" for address, group in ranks.items()]
-    if len(groups) > _MAX_LISTED_ADDRESSES:
-        groups[_MAX_LISTED_ADDRESSES:] = [
-            f"and others at {len(groups) - _MAX_LISTED_ADDRESSES} more addresses"
-        ]
-    return "; ".join(groups)
 
 
 def interfaces() -> dict[str, list[str]]:

@@ -36,12 +36,11 @@ its key."""
 class Priority(IntEnum):
     """The queue of a message.
 
-    CONTROL overtakes the other two, which share the link. Each queue keeps its order.
+    CONTROL overtakes NORMAL. Each queue keeps its order.
     """
 
     CONTROL = 0
     NORMAL = 1
-    BACKGROUND = 2
 
 
 class _Header(NamedTuple):
@@ -155,7 +154,6 @@ class MessageStream:
         self._to_repeat: deque[tuple[bytes, bytes]] = deque()
         self._in_flight_bytes = 0
         self._attempt = 1
-        self._last_priority = Priority.BACKGROUND
         self._has_asked = True  # whether a reply has been requested since the latest chunk
 
         # The state of receiving.
@@ -258,7 +256,7 @@ class MessageStream:
         if self._to_repeat:
             # These chunks have their numbers already, so not even a control message overtakes them.
             return self._to_repeat.popleft() if has_room else None
-        priority = self._next_priority()
+        priority = next((each for each in Priority if self.queues[each]), None)
         if priority is None:
             return None
         queue = self.queues[priority]
@@ -269,23 +267,10 @@ class MessageStream:
         # Chunks are a fraction of the window, so that a control message waits for little data.
         size = min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(self.window.size_bytes / 8)))
         description, content = message.take_chunk(size)
-        if priority is not Priority.CONTROL:
-            self._last_priority = priority
         if message.offset >= len(message.data):
             queue.popleft()
             message.is_copied.set()
         return _CHUNK.pack(priority, len(description)) + description, content
-
-    def _next_priority(self) -> Priority | None:
-        """Returns the queue to send from: CONTROL first, and the other two in turn."""
-        if self._last_priority is Priority.NORMAL:
-            order = (Priority.CONTROL, Priority.BACKGROUND, Priority.NORMAL)
-        else:
-            order = (Priority.CONTROL, Priority.NORMAL, Priority.BACKGROUND)
-        for priority in order:
-            if self.queues[priority]:
-                return priority
-        return None
 
     def receive(
         self, packet: bytes, parts: Sequence[Any], now_s: float, has_room: bool = True
@@ -363,7 +348,7 @@ class MessageStream:
             key = fields[3].decode(errors="replace")
             missing = int(fields[1], 16)
             message = Message(self.peer, channel, key, missing)
-        if message is None or priority > Priority.BACKGROUND or n_bytes > missing:
+        if message is None or priority > Priority.NORMAL or n_bytes > missing:
             return None
         message.parts += parts
         if n_bytes == missing:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import math
 import os
 import socket
 import threading
@@ -25,7 +24,6 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import ADDRESS, Label, OptionalAddress, RandomId
 from lasgd.library.communication.network import interfaces, sockets
 from lasgd.library.communication.network.authentication import CurveAuthenticator, send_routed
-from lasgd.library.communication.network.congestion import MAX_WINDOW_BYTES
 from lasgd.library.communication.network.connection import ClientConnection
 from lasgd.library.communication.network.machine_id import machine_id
 from lasgd.library.communication.network.message_stream import (
@@ -54,18 +52,11 @@ MAX_KEEPALIVE_S = 6.0
 """Below this rate, the keepalive interval grows in inverse proportion, up to the maximum."""
 STALE_S = 1.5
 """A direct connection is avoided if that reply takes this long, plus three round trips."""
-DIAL_ROUND_TRIPS = 6
-ASSUMED_ROUND_TRIP_S = 0.2
-"""A pair needs only one connection. The process with the larger name therefore waits this many
-round trips for the other to connect, before it tries itself."""
 MAX_JOINED_BYTES = 2**14
 """Content up to this size is copied into the frame of its header, because each frame costs about 40
 bytes."""
 FORGET_S = 600.0
 """The queues of a peer are discarded after it has been silent for this long."""
-MAX_RELAYED_WINDOW_BYTES = 2**23
-"""The maximum bytes in flight from one process to another through the relay, which bounds the
-relay's memory."""
 TICK_MS = 50
 IDLE_TICK_MS = 250
 MAX_PACKETS_PER_POLL = 256
@@ -119,7 +110,6 @@ class _Peer:
 
     stream: MessageStream
     heard_s: float  # when its latest packet arrived, over any route
-    dial_s: float = 0.0  # when the wait for it to connect began
     has_answered: bool = False
     connection: ClientConnection | None = None
     route: bytes = b""  # the one in use, if any
@@ -158,7 +148,9 @@ class Messenger:
                 f"cannot listen at {address} for the other ranks: {reason}"
             ) from error
         address = announced or sockets.format_address(*listener.getsockname()[:2])
-        machine = machine_id(listener.getsockname()[0])
+        self.host: str = listener.getsockname()[0]
+        """The IP address on which it listens."""
+        machine = machine_id(self.host)
         self.contact = Contact(os.urandom(8).hex(), address, machine, gloo_build)
         self._secret = secret
         self._context = zmq.Context(io_threads=1)
@@ -326,10 +318,7 @@ class Messenger:
 
     def _peer(self, name: str) -> _Peer:
         if name not in self._peers:
-            now_s = time.perf_counter()
-            waits_for_peer = self._relay is not None and self.contact.name > name
-            dial_s = now_s if waits_for_peer else -math.inf
-            self._peers[name] = _Peer(MessageStream(name), now_s, dial_s)
+            self._peers[name] = _Peer(MessageStream(name), time.perf_counter())
             self._maintenance_s = 0.0  # choose its route at once
         return self._peers[name]
 
@@ -497,7 +486,7 @@ class Messenger:
             if now_s - peer.heard_s > FORGET_S:
                 self._forget(name, peer)
             else:
-                self._dial_if_due(name, peer, now_s)
+                self._dial(name, peer)
                 self._maintain_peer_routes(peer, has_relay, now_s)
         if not has_relay:
             self._relay_sent_s = 0.0  # register again as soon as the relay is back
@@ -506,13 +495,10 @@ class Messenger:
             nobody = _Peer(MessageStream(NO_NAME.hex()), now_s)
             self._transmit(nobody, _RELAY, HELLO, b"", b"", now_s)
 
-    def _dial_if_due(self, name: str, peer: _Peer, now_s: float) -> None:
-        """Opens a direct connection to a peer that has not opened one in time."""
+    def _dial(self, name: str, peer: _Peer) -> None:
+        """Opens a direct connection to a peer, unless there is one in either direction."""
         address = self._addresses.get(name)
-        if not address or peer.connection is not None or peer.route not in (b"", _RELAY):
-            return
-        round_trip_s = peer.stream.window.round_trips.max or ASSUMED_ROUND_TRIP_S
-        if now_s > peer.dial_s + DIAL_ROUND_TRIPS * round_trip_s:
+        if address and peer.connection is None and peer.route in (b"", _RELAY):
             peer.connection = ClientConnection(
                 self._context, address, self._secret, MAX_CHUNK_BYTES
             )
@@ -558,8 +544,7 @@ class Messenger:
             route = _RELAY
         if route != peer.route:
             peer.route = route
-            max_bytes = MAX_RELAYED_WINDOW_BYTES if route == _RELAY else MAX_WINDOW_BYTES
-            peer.stream.window.change_path(max_bytes)
+            peer.stream.window.change_path()
             peer.sent_by_route[route] = 0.0  # the next packet shows the peer what it has missed
         return is_working
 

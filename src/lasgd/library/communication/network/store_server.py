@@ -45,8 +45,6 @@ MAX_FRAME_BYTES = 2**16
 ZeroMQ allocate."""
 MAX_VALUE_BYTES = 2**24
 """Maximum size of one argument of a request."""
-MAX_FIELDS = 2**16
-"""Maximum number of fields (header, operation and arguments) in a request."""
 MAX_PENDING_REQUESTS = 2**16
 """Maximum number of requests that are waiting for a reply."""
 MAX_CACHED_REPLIES = 2**12
@@ -56,9 +54,6 @@ reply."""
 
 TICK_MS = 50
 """Interval between calls of `StoreService.tick`."""
-SLOW_TICK_MS = 1000
-"""The same when the server hosts only the key-value store."""
-MAX_PRINTED_ERRORS = 10
 
 
 def split_frames(fields: Sequence[bytes]) -> list[bytes]:
@@ -154,7 +149,7 @@ class RequestDispatcher:
             self._relay.forward(route, frames, time.perf_counter(), source)
             return
         fields = join_frames(frames)
-        if not 2 <= len(fields) <= MAX_FIELDS or len(fields[0]) != REQUEST_HEADER.size:
+        if len(fields) < 2 or len(fields[0]) != REQUEST_HEADER.size:
             return  # malformed: there is no request ID to reply to
         request_id, timeout_ms = REQUEST_HEADER.unpack(fields[0])
         self._relay.observe(route, request_id[:8], time.perf_counter())
@@ -261,8 +256,7 @@ class StoreServer:
             raise ConfigurationError(f"the store cannot listen at {address}: {reason}") from error
         self.address = sockets.format_address(*listener.getsockname()[:2])
         """The `host:port` that clients connect to."""
-        self._tick_ms = TICK_MS if services else SLOW_TICK_MS
-        self._error_count = 0
+        self._has_printed_error = False
         self._context = zmq.Context(io_threads=1)
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._router = self._context.socket(zmq.ROUTER)
@@ -293,14 +287,14 @@ class StoreServer:
             poller.register(source, zmq.POLLIN)
         last_tick_s = time.perf_counter()
         while True:
-            ready = dict(poller.poll(self._tick_ms))
+            ready = dict(poller.poll(TICK_MS))
             if self._wakeup_reader.fileno() in ready:
                 break
             if self._router in ready:
                 self._call_guarded(self._receive)
             now_s = time.perf_counter()
             # Half an interval is enough, so that a poll that returns early does not skip a tick.
-            if now_s - last_tick_s >= self._tick_ms / 2000:
+            if now_s - last_tick_s >= TICK_MS / 2000:
                 last_tick_s = now_s
                 self._call_guarded(
                     functools.partial(
@@ -319,13 +313,13 @@ class StoreServer:
     def _call_guarded(self, action: Callable[[], None]) -> None:
         """Calls `action` and suppresses exceptions to keep the server running.
 
-        The first ten are printed.
+        The first is printed.
         """
         try:
             action()
         except Exception:
-            self._error_count += 1
-            if self._error_count <= MAX_PRINTED_ERRORS:
+            if not self._has_printed_error:
+                self._has_printed_error = True
                 print(
                     f"lasgd: the store server continues after an error:\n{traceback.format_exc()}",
                     file=sys.stderr,

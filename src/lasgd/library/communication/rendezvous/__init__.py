@@ -9,6 +9,7 @@ Read the modules in this order:
     base                  the `Rendezvous` interface, which supplies the transports
     lighthouse_client     the rank's side of an elastic run
     membership_service    the lighthouse's side
+    process_table         its records of the processes, and their signs of life
     membership_messages   the requests and replies between the two
     rank_allocation       how a new process gets its rank
     eviction_timeout      how long a rank may be silent

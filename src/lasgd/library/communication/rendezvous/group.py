@@ -18,9 +18,6 @@ from lasgd.library.communication.transport.base import Rows, Segment, Transport,
 
 T = TypeVar("T")
 
-MIN_TIMEOUT_S = 0.001
-"""The timeout of a collective whose deadline has passed already."""
-
 
 class RankGroup:
     """The ranks that average together. `lasgd.connect` returns one.
@@ -252,7 +249,6 @@ class RankGroup:
     ) -> float:
         transport = self.transport
         arrived_s = 0.0
-        deadline_s = time.perf_counter() + timeout_s
         for segment in segments:
             transport.wait_all_to_all(header, segment.outgoing, segment.incoming, timeout_s)
             # The first segment has summed the header. The others send a minimal placeholder.
@@ -264,13 +260,8 @@ class RankGroup:
             except PeerError as error:
                 transport.leave(str(error))  # the other members are waiting for this row
                 raise
-            remaining_s = max(MIN_TIMEOUT_S, deadline_s - time.perf_counter())
-            arrived_s = transport.wait_all_gather(row, segment.gathered, remaining_s)
+            arrived_s = transport.wait_all_gather(row, segment.gathered, timeout_s)
         return arrived_s
-
-    def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Overwrites the CPU tensor with that of rank `source`."""
-        self._run(self.transport.wait_broadcast, tensor, self.members.index(source), timeout_s)
 
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         """All-gathers a short byte string, ordered as `members`.
@@ -294,16 +285,9 @@ class RankGroup:
 
         Raises a PeerError that names the sender if a value does not have the type `schema`.
         """
-        payloads = self.wait_exchange(self.next_topic(name), encode(value), timeout_s)
+        self._topics[name] += 1  # equally on all members, because they make the same calls
+        payloads = self.wait_exchange(f"{name} {self._topics[name]}", encode(value), timeout_s)
         return decode_all(payloads, self.members, name, schema=schema)
-
-    def next_topic(self, name: str) -> str:
-        """Returns an unused topic for `wait_exchange`.
-
-        It is equal on all members if they make the same calls.
-        """
-        self._topics[name] += 1
-        return f"{name} {self._topics[name]}"
 
     def leave(self, reason: str | None = None) -> None:
         """Leaves the group immediately. The errors on other ranks quote `reason`. Idempotent."""

@@ -11,22 +11,18 @@ import logging
 import os
 import threading
 import time
-from collections import deque
 from typing import Any
 
 from lasgd.library.common.errors import (
     ConfigurationError,
     MalformedMessageError,
     PeerError,
-    format_ranks,
 )
 from lasgd.library.common.protocol import PROTOCOL_VERSION, check_protocol, encode, require
 from lasgd.library.common.rank_state_file import is_run_over
 from lasgd.library.communication.network.messenger import KEEPALIVE_S, Contact, LinkStatus
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.shared_store import SharedStore
-from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store import PrefixStore
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.base import Rendezvous
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S, EvictionTimeout
@@ -36,8 +32,8 @@ from lasgd.library.communication.rendezvous.membership_messages import (
     MembershipReply,
 )
 from lasgd.library.communication.rendezvous.rank_allocation import MAX_OUTAGE_S, allocate_rank
-from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
-from lasgd.library.communication.transport.failure_reports import wait_abandoned_calls
+from lasgd.library.communication.transport.base import Transport, TransportFactory
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.selection import create_messenger
 
 HEARTBEAT_INTERVAL_S = 0.2
@@ -45,20 +41,12 @@ HEARTBEAT_INTERVAL_S = 0.2
 report."""
 REQUEST_TIMEOUT_S = 2.0
 """The timeout of a request on loopback. It grows by three times the longest recent round trip."""
-VALUE_TIMEOUT_S = 10.0
-"""The timeout for reading and writing values in the store, which may be large."""
 CONNECT_TIMEOUT_S = 5.0
 """The time in which the members of a new generation must connect to each other."""
 OUTAGE_S = 5.0
 """The lighthouse counts as unreachable after this long without an answer."""
-PARTITION_POLL_INTERVAL_S = 1.0
 RETRY_INTERVAL_S = 0.2
 WARN_AFTER_FAILURES = 10
-RETAINED_GENERATIONS = 4
-"""The number of generations whose keys stay in the store, because a stalled member may still read
-them."""
-MAX_TRACKED_GENERATIONS = 1000
-"""Limits the list of generations to delete, which grows on the ranks that never delete any."""
 STARTUP_TOPICS = ("data", "settings", "precisions", "run precisions", "outer")
 """The exchanges whose values a joining rank compares with those of the initial members."""
 RUN_ENDED_MESSAGE = "the run has ended without this rank"
@@ -117,15 +105,12 @@ class LighthouseRendezvous(Rendezvous):
         # Heartbeats keep their own connection, so they need no handshake while the server is
         # flooded with handshakes.
         self._heartbeat_client = StoreClient(address, secret, name=self._name)
-        self._store = SharedStore(self._client, timeout_s=VALUE_TIMEOUT_S)
+        self._store = SharedStore(self._client, timeout_s=MAX_EVICTION_S)
         self._startup_values: dict[str, bytes] = {}
-        # the generation and the startup values that the store is known to have
-        self._stored: object = None
-        self._unreachable_ranks: list[int] = []
+        self._stored_topics: set[str] = set()  # those that the lighthouse is known to have
         self._max_rank = rank
         # the latest generation that this rank was assigned to, even if connecting failed
         self._assigned = ""
-        self._stored_generations: deque[str] = deque(maxlen=MAX_TRACKED_GENERATIONS)
         self._is_ending = False
         self._lease = MembershipLease()
         self._heartbeat_sent_s = self._answered_s = time.perf_counter()
@@ -251,7 +236,6 @@ class LighthouseRendezvous(Rendezvous):
             self.is_cut_off = True
         self._messenger.close()
         self._client.close()
-        wait_abandoned_calls(REQUEST_TIMEOUT_S)
 
     def _wait_assignment(self, deadline_s: float, **fields: Any) -> MembershipReply:
         """Polls the lighthouse until it replies with a list of members, and returns that reply."""
@@ -290,10 +274,10 @@ class LighthouseRendezvous(Rendezvous):
                 )
             if reply.is_complete:
                 self.is_complete = True  # the next request confirms it
-            elif reply.is_partitioned or reply.is_early:
+            elif reply.is_early:
                 # The lighthouse is alive and will admit this rank later, so the wait has no limit.
                 deadline_s = max(deadline_s, time.perf_counter() + MAX_OUTAGE_S)
-                self._closed.wait(PARTITION_POLL_INTERVAL_S)
+                self._closed.wait(RETRY_INTERVAL_S)
             elif reply.is_lost:
                 raise PeerError(MODEL_LOST_MESSAGE)
             elif reply.has_ended:
@@ -317,49 +301,22 @@ class LighthouseRendezvous(Rendezvous):
         generation = assignment.generation
         self._assigned = generation
         self._max_rank = max(self._max_rank, *members)
-        self._stored_generations.append(generation)
-        # Each generation has its own keys and its own channel, so that nothing that a stalled
-        # member of an earlier one writes or sends can be mistaken for current data.
-        store = PrefixStore(f"generation/{generation}", self._store)
-        contacts = _contacts(assignment)
-        host = parse_address(self.address)[0]
-        options = TransportOptions(
-            fail_fast=True,
-            route_to=host,
-            messenger=self._messenger,
-            contacts=list(contacts.values()),
-            channel=generation,
-        )
-        timeout_s = CONNECT_TIMEOUT_S + self._eviction.extension_s
-        try:
-            transport = self._factory(
-                store, members.index(self.rank), len(members), timeout_s, options
-            )
-        except PeerError as error:
-            if error.unreachable_ranks:
-                self._report_unreachable([members[index] for index in error.unreachable_ranks])
-            raise
+        # Each generation has its own channel, so that nothing that a stalled member of an earlier
+        # one sends can be mistaken for current data.
+        peers = Peers(self._messenger, assignment.contacts, generation)
+        transport = self._factory(peers, CONNECT_TIMEOUT_S + self._eviction.extension_s)
         self.members = members
         self.generation = generation
         self.is_change_requested = False
-        self.contacts = contacts
+        self.contacts = _contacts(assignment)
+        self._stored_topics = set()  # the lighthouse may have been restarted
         self._lease.record_reply(time.perf_counter(), is_member=True)
         if not self.has_model and not self.is_joining:
             # A rank was lost during startup. Others may have to repeat exchanges that this rank has
             # completed already, and would wait for its values.
             for topic, value in self._startup_values.items():
-                transport.publish(topic, value, REQUEST_TIMEOUT_S)
+                peers.publish(topic, value)
         return transport
-
-    def _report_unreachable(self, ranks: list[int]) -> None:
-        self._notify("unreachable", ranks=ranks)
-        if ranks != self._unreachable_ranks:
-            self._unreachable_ranks = ranks
-            logger.warning(
-                f"rank {self.rank} reaches the lighthouse, but cannot connect to "
-                f"{format_ranks(ranks)}. The largest connected group keeps averaging, and the "
-                "other ranks train alone. Run `lasgd doctor --join INVITATION` on both hosts"
-            )
 
     def _request(self, client: StoreClient, command: str, **fields: Any) -> MembershipReply:
         """Sends a request with this rank's full status, and returns the reply."""
@@ -441,8 +398,17 @@ class LighthouseRendezvous(Rendezvous):
         heard = _ranks_heard_directly(links, within_s=min(keepalive_s, since_s))
         reply = self._request(self._heartbeat_client, "heartbeat", heard=heard)
         self._handle_heartbeat_reply(reply, generation)
-        if self._is_lowest_live_member(links):
-            self._maintain_store(SharedStore(self._heartbeat_client, timeout_s=VALUE_TIMEOUT_S))
+        if self.has_model:  # so its values have been compared with those of the run
+            self._store_startup_values()
+
+    def _store_startup_values(self) -> None:
+        """Leaves the startup values in the lighthouse's store, for ranks that join later."""
+        store = SharedStore(self._heartbeat_client, timeout_s=MAX_EVICTION_S)
+        # A copy, because the training thread may still be adding values.
+        for topic, value in self._startup_values.copy().items():
+            if topic not in self._stored_topics:
+                store.set(f"startup/{topic}", value)
+                self._stored_topics.add(topic)
 
     def _peer_links(self) -> dict[int, LinkStatus]:
         links = {}
@@ -454,7 +420,7 @@ class LighthouseRendezvous(Rendezvous):
     def _handle_heartbeat_reply(self, reply: MembershipReply, generation: str) -> None:
         """Acts on the reply to a heartbeat that was sent during `generation`."""
         if reply.is_unknown:
-            self._stored = None  # a restarted lighthouse has an empty store
+            self._stored_topics = set()  # a restarted lighthouse has an empty store
         self._answered_s = time.perf_counter()
         self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
         # The group's thread may have connected to the next generation in the meantime. The failure
@@ -465,27 +431,3 @@ class LighthouseRendezvous(Rendezvous):
         self.is_change_requested = reply.is_change_requested
         if reply.has_failed:
             self._on_peer_lost()
-
-    def _is_lowest_live_member(self, links: dict[int, LinkStatus]) -> bool:
-        """Returns whether this rank is the one that maintains the store."""
-        if not self.generation:
-            return False
-        # The list of members is not enough. The lowest one may have been lost together with the
-        # previous lighthouse, so that nobody has evicted it.
-        silent = {rank for rank, link in links.items() if link.silent_s > 2 * link.keepalive_s}
-        return silent.issuperset(rank for rank in self.members if rank < self.rank)
-
-    def _maintain_store(self, store: SharedStore) -> None:
-        """Writes the startup values if the store lacks them, and deletes old generations' keys."""
-        # A copy, because the training thread may still be adding values.
-        values = {f"startup/{topic}": value for topic, value in self._startup_values.copy().items()}
-        # They are written again in each generation, because a lost run may have left other values.
-        stored = (self.generation, values)
-        if stored != self._stored:
-            store.multi_set(list(values), list(values.values()))
-            self._stored = stored
-        # Delete one generation at a time, to keep the heartbeats on schedule.
-        if len(self._stored_generations) > RETAINED_GENERATIONS:
-            prefix = f"generation/{self._stored_generations[0]}/".encode()
-            self._heartbeat_client.request("delete_all", prefix, timeout_s=REQUEST_TIMEOUT_S)
-            self._stored_generations.popleft()

@@ -60,7 +60,7 @@ class RankStatus:
     is_complete: bool = False
     # in a heartbeat: the ranks whose traffic it has received
     heard: Ranks = field(default_factory=list)
-    # in `unreachable` and `expel`: the ranks that it reports
+    # in `expel`: the ranks that it reports
     ranks: Ranks = field(default_factory=list)
 
     # Only in `next_generation`:
@@ -97,7 +97,6 @@ class MembershipReply:
     protocol: Count = PROTOCOL_VERSION
     has_ended: bool = False
     is_complete: bool = False
-    is_partitioned: bool = False
     is_early: bool = False
     is_lost: bool = False
     is_expelled: bool = False

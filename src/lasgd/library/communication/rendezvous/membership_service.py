@@ -8,7 +8,6 @@ are:
     next_generation   waits for the next generation; the first one waits for all initial members
     heartbeat         reports that the sender and the peers that it hears are alive; the reply
                       announces a change
-    unreachable       reports ranks that the sender cannot connect to
     expel             removes ranks that have sent a malformed message, for good
     leave             deregisters the sender; the reply says whether it was the last with the model
     alive             reports, from the relay, that traffic has arrived from a process
@@ -18,20 +17,17 @@ are:
     end               reports that training has finished, so that no more ranks are admitted; the
                       first rank that sends it with the complete final average is the leader
 
-In a network partition the largest connected set continues, and the other ranks are retried with
-exponential backoff. If all ranks that have the model are lost, ranks with a checkpoint restart the
-run. The server has no persistent state: after a restart it rebuilds its state from the heartbeats.
+If all ranks that have the model are lost, ranks with a checkpoint restart the run. The server has
+no persistent state: after a restart it rebuilds its state from the heartbeats.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import os
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from lasgd.library.common.errors import MalformedMessageError
@@ -43,6 +39,7 @@ from lasgd.library.communication.rendezvous.membership_messages import (
     RankStatus,
     Versioned,
 )
+from lasgd.library.communication.rendezvous.process_table import ProcessTable, RegisteredProcess
 
 HEARTBEAT_TIMEOUT_S = MIN_EVICTION_S
 """A rank is evicted after this long without a sign of life, unless its measured delays call for
@@ -52,12 +49,6 @@ STARTUP_HEARTBEAT_TIMEOUT_S = 10.0
 """The same between connecting and training, when loading models and data can block a rank's other
 threads."""
 
-MAX_PAUSE_S = 90.0
-"""A rank stays a member for this long while one of its threads holds the GIL, as a garbage
-collection or a long call of a library may. Averaging waits for it, and training continues."""
-
-MAX_TICK_INTERVAL_S = 0.3
-"""A longer time between two ticks means that the server itself was suspended or overloaded."""
 
 REJOIN_TIMEOUT_S = 8.0
 """How long a new generation waits for a live member. It exceeds the members' timeout for
@@ -76,46 +67,12 @@ MAX_ROUND_S = 300.0
 MODEL_LOST_TIMEOUT_S = 10.0
 """The model counts as lost if no rank that has it sends a heartbeat for this long."""
 
-MIN_PARTITION_BACKOFF_S = 15.0
-MAX_PARTITION_BACKOFF_S = 600.0
-"""The initial and the maximum delay before two ranks that could not connect are tried together
-again."""
 
 GENERATION_ID_BYTES = 5
 """The ID of a generation is short, because every message of a collective carries it."""
 
 MAX_RECORDS = 10 * MAX_RANKS
 """The limit of each collection that requests can add to, such as the ranks that have left."""
-
-
-@dataclass(eq=False)
-class _RegisteredProcess:
-    """The server's record of one registered training process."""
-
-    rank: int  # -1 until one is assigned
-    last_seen_s: float
-    generation: str = ""  # the latest one that it was assigned to, if any
-    timeout_s: float = 0.0  # the eviction timeout that it has derived from its delays
-    paused_s: float = -math.inf  # when it was last known to be running, although it was silent
-    contact: Sequence[str] = ()  # of its messenger
-    has_model: bool = False
-    is_ending: bool = False  # it knows that training has finished
-    is_complete: bool = False  # it knows that all members have the final average
-    answer: ReplyCallback | None = None  # set while it waits for the next generation
-    requested_s: float = 0.0  # when it began to wait
-    is_starting: bool = False  # it does not know yet whether training has begun
-    resumes: bool = False  # its script resumes from checkpoints
-    machine: str = ""  # "ID/NUMBER OF RANKS" if a launcher has started it
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether the process has requested the next generation and has no reply yet."""
-        return self.answer is not None
-
-    @property
-    def can_restart_run(self) -> bool:
-        """Whether the process is starting, and will load a checkpoint."""
-        return self.is_starting and self.resumes
 
 
 class MembershipService:
@@ -128,7 +85,6 @@ class MembershipService:
         "allocate_rank",
         "next_generation",
         "heartbeat",
-        "unreachable",
         "leave",
         "end",
         "expel",
@@ -163,14 +119,11 @@ class MembershipService:
         self._ready_s = now_s()  # nothing is decided before this time
         if not is_new:
             self._ready_s += recovery_s
-        self._last_tick_s = now_s()
         self._rank_requests: list[ReplyCallback] = []
         self._initial_size = initial_size
-        self._processes: dict[str, _RegisteredProcess] = {}  # by name
+        self._processes = ProcessTable(now_s())
         self._generation = ""
         self._next_rank = 0
-        # For each pair of ranks: when to try them together again, and the latest backoff.
-        self._unreachable_pairs: dict[frozenset[int], tuple[float, float]] = {}
         self._members: list[int] = []  # of the current generation
         self._contacts: list[Sequence[str]] = []  # of those members
         self._has_failed = False  # the current generation has lost a member
@@ -193,11 +146,15 @@ class MembershipService:
         Its argument is the sender's status as a JSON object, or a name from the relay.
         """
         if operation == "allocate_rank":
-            self._handle_allocate_rank(answer)
+            if len(self._rank_requests) >= MAX_RECORDS:
+                raise RequestRejected(f"{MAX_RECORDS:,} processes are waiting for a rank already")
+            self._rank_requests.append(answer)
+            self._allocate_ranks()
         elif len(arguments) != 1:
             raise RequestRejected(f"{operation} takes one argument")
         elif operation in ("alive", "paused", "disconnected"):
-            self._handle_relay_event(operation, decode_text(arguments[0]), answer)
+            name = decode_text(arguments[0])
+            _send(answer, self._processes.record_relay_event(operation, name, self._now_s()))
         else:
             self._handle_status(operation, arguments[0], answer)
 
@@ -207,32 +164,11 @@ class MembershipService:
 
     def tick(self, now_s: float) -> None:
         """Evicts the ranks that have been silent, and forms the next generation if it is ready."""
-        self._discount_own_pause(now_s)
         self._evict_silent_processes(now_s)
         self._allocate_ranks()
         self._decide()
         ranks = [process.rank for process in self._processes.values() if process.generation]
         self.present = tuple(sorted(ranks))
-
-    def _handle_allocate_rank(self, answer: ReplyCallback) -> None:
-        if len(self._rank_requests) >= MAX_RECORDS:
-            raise RequestRejected(f"{MAX_RECORDS:,} processes are waiting for a rank already")
-        self._rank_requests.append(answer)
-        self._allocate_ranks()
-
-    def _handle_relay_event(self, event: str, name: str, answer: ReplyCallback) -> None:
-        """Answers with the seconds of silence after which the relay should test the process."""
-        process = self._processes.get(name)
-        if process is None:
-            _send(answer, 0)
-            return
-        if event == "alive":
-            process.last_seen_s = self._now_s()
-        elif event == "disconnected":
-            process.last_seen_s = -math.inf  # the next tick evicts it, whatever its timeout
-        else:
-            process.paused_s = self._now_s()
-        _send(answer, max(MIN_EVICTION_S, process.timeout_s) / 2)
 
     def _handle_status(self, operation: str, payload: bytes, answer: ReplyCallback) -> None:
         """Handles one of the commands whose argument is a `RankStatus`."""
@@ -249,10 +185,6 @@ class MembershipService:
             self._handle_heartbeat(status, answer)
         elif operation == "next_generation":
             self._handle_next_generation(status, answer)
-        elif operation == "unreachable":
-            for other in status.ranks:
-                self._back_off(frozenset({status.rank, other}))
-            _send(answer, {})
         elif operation == "expel":
             self._expel(status.ranks)
             _send(answer, {})
@@ -270,7 +202,7 @@ class MembershipService:
         # A restarted server announces nothing until it is ready. It may not know the current
         # generation yet, and would interrupt members that are averaging.
         is_change_requested = self._is_ready and any(
-            other.is_waiting for other in self._reachable()
+            other.is_waiting for other in self._processes.values()
         )
         is_outdated = status.generation != self._generation
         has_failed = self._is_ready and (self._has_failed or is_outdated)
@@ -297,7 +229,7 @@ class MembershipService:
             _reply(process, self._assignment(process))
         self._decide()
 
-    def _has_missed_assignment(self, process: _RegisteredProcess, status: RankStatus) -> bool:
+    def _has_missed_assignment(self, process: RegisteredProcess, status: RankStatus) -> bool:
         """Returns whether the reply that made `process` a member arrived after its timeout.
 
         The other members are waiting for it to connect, so it needs the same reply again.
@@ -333,37 +265,16 @@ class MembershipService:
         _send(answer, {"is_excluded": self._leader not in ("", status.name)})
         self._decide()
 
-    def _record_status(self, status: RankStatus) -> _RegisteredProcess:
+    def _record_status(self, status: RankStatus) -> RegisteredProcess:
         """Updates the record of the sender, registering it if necessary, and returns it."""
-        process = self._processes.get(status.name)
-        if process is None:
-            process = self._register(status.name, status.rank, status.generation)
-        process.last_seen_s = self._now_s()
-        process.timeout_s = status.timeout_s
-        # Only `next_generation` carries the contact. The name alone is enough to use the relay.
-        process.contact = status.contact or process.contact or (status.name,)
-        process.has_model = status.has_model
-        process.is_complete = status.is_complete
-        process.is_ending = status.is_ending
-        process.machine = status.machine
-
-        self._record_heard_ranks(set(status.heard), process.last_seen_s)
+        process = self._processes.record_status(status, self._now_s())
+        self._lost.discard(status.name)
         self.has_ended |= process.is_ending
         if process.has_model:
             self._model_seen_s = process.last_seen_s
         self._recover_generation(status, process.last_seen_s)
         self._next_rank = max(self._next_rank, process.rank + 1, status.max_rank + 1)
         return process
-
-    def _record_heard_ranks(self, ranks: set[int], now_s: float) -> None:
-        """Counts the traffic that a peer has received from `ranks` as a sign of life."""
-        if not ranks:
-            return
-        for process in self._processes.values():
-            # Closed connections take precedence: the peer may have heard the rank just before.
-            is_disconnected = process.last_seen_s == -math.inf
-            if process.rank in ranks and not is_disconnected:
-                process.last_seen_s = now_s
 
     def _recover_generation(self, status: RankStatus, now_s: float) -> None:
         """Lets a restarted server adopt the generation that most ranks report."""
@@ -378,30 +289,16 @@ class MembershipService:
             )
             self._generation = max(counts, key=counts.__getitem__, default="")
 
-    def _discount_own_pause(self, now_s: float) -> None:
-        """Does not count the time as silence in which the server could not read heartbeats."""
-        pause_s = now_s - self._last_tick_s - MAX_TICK_INTERVAL_S
-        self._last_tick_s = now_s
-        if pause_s <= 0:
-            return
-        for process in self._processes.values():
-            process.last_seen_s = min(now_s, process.last_seen_s + pause_s)
-
     def _evict_silent_processes(self, now_s: float) -> None:
-        reachable = self._reachable()
-        if self._generation and not self._has_model:
+        if self._generation and not self._processes.has_model:
             min_timeout_s = STARTUP_HEARTBEAT_TIMEOUT_S
         else:
             min_timeout_s = HEARTBEAT_TIMEOUT_S
-        for name, process in list(self._processes.items()):
-            timeout_s = max(min_timeout_s, process.timeout_s)
-            if now_s - process.paused_s < timeout_s:
-                timeout_s = MAX_PAUSE_S
-            if now_s - process.last_seen_s > timeout_s:
-                self._evict(name)
-                # Losing a process that the members do not average with must not interrupt them.
-                if self._is_in_current_generation(process) and process in reachable:
-                    self._has_failed = True
+        for name in self._processes.find_silent(now_s, min_timeout_s):
+            # Losing a process that the members do not average with must not interrupt them.
+            if self._is_in_current_generation(self._processes[name]):
+                self._has_failed = True
+            self._evict(name)
 
     def _allocate_ranks(self) -> None:
         # Until a restarted server has heard from all members, it could allocate a rank twice.
@@ -414,15 +311,10 @@ class MembershipService:
             _send(self._rank_requests.pop(0), reply)
             self._next_rank += 1
 
-    def _is_in_current_generation(self, process: _RegisteredProcess) -> bool:
+    def _is_in_current_generation(self, process: RegisteredProcess) -> bool:
         return bool(process.generation) and process.generation == self._generation
 
-    @property
-    def _has_model(self) -> bool:
-        """Whether any registered process has the run's model, which means that training is on."""
-        return any(process.has_model for process in self._processes.values())
-
-    def _assignment(self, process: _RegisteredProcess) -> dict[str, Any]:
+    def _assignment(self, process: RegisteredProcess) -> dict[str, Any]:
         return {
             "generation": self._generation,
             "rank": process.rank,
@@ -433,11 +325,11 @@ class MembershipService:
     def _evict(self, name: str) -> None:
         if self._processes.pop(name, None) is None or len(self._lost) >= MAX_RECORDS:
             return
-        if not self._has_model:
+        if not self._processes.has_model:
             # The first generation stops waiting for this process.
             self._lost.add(name)
 
-    def _is_too_late(self, process: _RegisteredProcess) -> bool:
+    def _is_too_late(self, process: RegisteredProcess) -> bool:
         """Returns whether training has finished and `process` cannot get the final average."""
         if self._is_complete:
             return not process.is_complete and process.generation != self._generation
@@ -447,39 +339,6 @@ class MembershipService:
             return True  # no new rank joins after the end
         # A former member may return only while some rank can tell it how the run has ended.
         return not any(other.is_ending for other in self._processes.values())
-
-    def _back_off(self, pair: frozenset[int]) -> None:
-        """Keeps two ranks out of the same generation, for twice as long as the last time."""
-        if len(self._unreachable_pairs) >= MAX_RECORDS:
-            oldest = next(iter(self._unreachable_pairs))
-            del self._unreachable_pairs[oldest]
-        until_s, previous_s = self._unreachable_pairs.get(pair, (0.0, 0.0))
-        if until_s > self._now_s():
-            return  # both ranks report the same failure, which must count once
-        backoff_s = min(max(MIN_PARTITION_BACKOFF_S, 2 * previous_s), MAX_PARTITION_BACKOFF_S)
-        self._unreachable_pairs[pair] = (self._now_s() + backoff_s, backoff_s)
-
-    def _reachable(self) -> list[_RegisteredProcess]:
-        """Returns processes that can all reach each other, by greedily excluding the others."""
-        now_s = self._now_s()
-        processes = list(self._processes.values())
-        pairs = [pair for pair, (until_s, _) in self._unreachable_pairs.items() if until_s > now_s]
-        while pairs:
-            by_rank = {process.rank: process for process in processes}
-            pairs = [pair for pair in pairs if pair <= by_rank.keys()]
-            if pairs:
-                processes.remove(_first_to_exclude(by_rank, pairs))
-        return processes
-
-    def _register(self, name: str, rank: int, generation: str) -> _RegisteredProcess:
-        self._lost.discard(name)
-        if len(self._processes) >= MAX_RANKS:
-            raise RequestRejected(f"{MAX_RANKS:,} ranks are registered already")
-        if any(other.rank == rank for other in self._processes.values()):
-            rank = -1  # `_decide` assigns a free one
-        process = _RegisteredProcess(rank, self._now_s(), generation)
-        self._processes[name] = process
-        return process
 
     @property
     def _is_abandoned(self) -> bool:
@@ -512,11 +371,10 @@ class MembershipService:
         if not self._is_ready:
             return
         self._count_machines()
-        with_model = self._contacts_with_model()
-        candidates = self._reachable()
-        num_partitioned = len(self._processes) - len(candidates)
-        initial_size = self._initial_size - len(self._lost) - num_partitioned
-        self._reject(candidates)
+        with_model = self._processes.contacts_with_model()
+        candidates = list(self._processes.values())
+        initial_size = self._initial_size - len(self._lost)
+        self._reject()
 
         if with_model:
             self._is_resumed = False
@@ -538,13 +396,8 @@ class MembershipService:
         if not self._must_wait(waiting, candidates):
             self._begin_generation(waiting)
 
-    def _contacts_with_model(self) -> dict[int, Sequence[str]]:
-        """Returns the contacts of the processes that have the model, by ascending rank."""
-        processes = [process for process in self._processes.values() if process.has_model]
-        return dict(sorted((process.rank, process.contact) for process in processes))
-
     def _prepare_new_processes(
-        self, candidates: list[_RegisteredProcess], with_model: dict[int, Sequence[str]]
+        self, candidates: list[RegisteredProcess], with_model: dict[int, Sequence[str]]
     ) -> None:
         """Assigns the missing ranks, and tells starting processes if training has begun."""
         for process in candidates:
@@ -577,19 +430,17 @@ class MembershipService:
             self._first_request_s = None
             self._lost = set()
 
-    def _reject(self, reachable: list[_RegisteredProcess]) -> None:
+    def _reject(self) -> None:
         """Sends the reason to each waiting process that cannot be in the next generation."""
         for process in self._processes.values():
             if self._is_too_late(process):
                 _reply(process, {"has_ended": True})
             elif self._is_complete and not process.is_complete:
                 _reply(process, {"is_complete": True})
-            elif process not in reachable:
-                _reply(process, {"is_partitioned": True})
             elif self.missing_machines:
                 _reply(process, {"is_early": True})
 
-    def _restart(self, waiting: list[_RegisteredProcess]) -> None:
+    def _restart(self, waiting: list[RegisteredProcess]) -> None:
         """Lets ranks with a checkpoint restart a run whose model is lost, and rejects the rest."""
         now_s = self._now_s()
         if self._model_seen_s is None:
@@ -611,7 +462,7 @@ class MembershipService:
             # Wait for as many ranks as the run had, because any may have the newest checkpoint.
             self._initial_size = max(self._initial_size, len(self._members))
 
-    def _can_start(self, waiting: list[_RegisteredProcess], initial_size: int) -> bool:
+    def _can_start(self, waiting: list[RegisteredProcess], initial_size: int) -> bool:
         """Returns whether all initial members have arrived, or the wait for them has timed out."""
         is_size_unknown = self._initial_size == 1 and not self._generation
         if is_size_unknown and any(process.resumes for process in waiting):
@@ -624,12 +475,12 @@ class MembershipService:
         return self._now_s() - self._first_request_s >= INITIAL_MEMBERS_TIMEOUT_S
 
     def _must_wait(
-        self, waiting: list[_RegisteredProcess], reachable: list[_RegisteredProcess]
+        self, waiting: list[RegisteredProcess], candidates: list[RegisteredProcess]
     ) -> bool:
         """Returns whether to wait for live members that have not requested the next generation."""
         late = [
             process
-            for process in reachable
+            for process in candidates
             if not process.is_waiting and process.generation == self._generation
         ]
         if not late:
@@ -648,7 +499,7 @@ class MembershipService:
         first_request_s = min(process.requested_s for process in waiting)
         return now_s - first_request_s < MAX_ROUND_S
 
-    def _begin_generation(self, members: list[_RegisteredProcess]) -> None:
+    def _begin_generation(self, members: list[RegisteredProcess]) -> None:
         # A random ID, unlike a counter, does not repeat after a restart of the server.
         self._generation = os.urandom(GENERATION_ID_BYTES).hex()
         self._has_failed = False
@@ -674,23 +525,7 @@ def _decode_status(operation: str, payload: bytes) -> RankStatus | None:
     return status
 
 
-def _first_to_exclude(
-    by_rank: dict[int, _RegisteredProcess], unreachable_pairs: list[frozenset[int]]
-) -> _RegisteredProcess:
-    """Returns the process to leave out of a partitioned run.
-
-    Joining ranks go first, so that they cannot push out a member. Then come those with the most
-    unreachable peers.
-    """
-    failures = Counter(rank for pair in unreachable_pairs for rank in pair)
-
-    def priority(rank: int) -> tuple[bool, int, int]:
-        return not by_rank[rank].has_model, failures[rank], rank
-
-    return by_rank[max(failures, key=priority)]
-
-
-def _reply(process: _RegisteredProcess, reply: dict[str, Any]) -> None:
+def _reply(process: RegisteredProcess, reply: dict[str, Any]) -> None:
     """Replies to the open `next_generation` request of `process`, if it has one."""
     answer = process.answer
     if answer is not None:

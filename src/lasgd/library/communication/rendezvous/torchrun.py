@@ -1,4 +1,4 @@
-"""Finds the rank, the world size and the store of a static run from torchrun's variables.
+"""Finds the other ranks of a static run from torchrun's variables.
 
 `lasgd train` hosts the store and passes its address and secret in LASGD_STORE and LASGD_SECRET.
 Otherwise rank 0 hosts it and publishes the address in a bootstrap store: torchrun's TCPStore, one
@@ -11,46 +11,63 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import ipaddress
 import itertools
-import logging
 import os
 import socket
+import threading
 import time
-import uuid
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import NamedTuple
+from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.common.protocol import ADDRESS, decode_text, require
-from lasgd.library.common.torch_distributed import has_default_group, require_gloo
+from lasgd.library.common.protocol import (
+    ADDRESS,
+    PROTOCOL_VERSION,
+    Count,
+    check_protocol,
+    decode,
+    decode_text,
+    encode,
+    require,
+)
+from lasgd.library.common.torch_distributed import gloo_build, has_default_group, require_gloo
 from lasgd.library.communication.network.interfaces import (
     LOOPBACK,
     configured_interface,
     is_loopback,
     local_address,
 )
+from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.shared_store import SharedStore
 from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store import PrefixStore, Store
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.transport.base import Transport, TransportFactory, TransportOptions
-from lasgd.library.communication.transport.failure_reports import (
-    STORE_ERRORS,
-    STORE_TIMEOUT_S,
-    call_with_timeout,
-)
+from lasgd.library.communication.transport.base import Transport, TransportFactory
 from lasgd.library.communication.transport.gloo_process_group import first_line
-from lasgd.library.communication.transport.selection import TransportSelector, prefers_gloo
+from lasgd.library.communication.transport.peers import Peers
+from lasgd.library.communication.transport.selection import TransportSelector, create_messenger
 from lasgd.library.system.host import HAS_FULL_TCP_STORE
+
+T = TypeVar("T")
+
+STORE_TIMEOUT_S = 3.0
+"""How long a request to torch's store may take."""
+PROBE_BYTES = 4096
+FAST_PROBE_S = 0.008
+"""Gloo adds kilobytes and many round trips to every round, so it needs a link that carries a probe
+to the store and back within this time."""
+FAST_PROBES = 6
+MAX_PROBING_S = 0.5
+"""A rate limiter passes a short burst at full speed, and load can delay any request. A rank is
+therefore in the cluster of the store if this many probes are fast within this time."""
 
 _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in the same order
 
@@ -58,89 +75,114 @@ _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in th
 # for the next run.
 _bootstrap_servers: dict[tuple[str, int], dist.TCPStore] = {}
 _servers: dict[Secret, StoreServer] = {}
-_clients: dict[tuple[str, Secret], SharedStore] = {}
-
-
-class RendezvousInfo(NamedTuple):
-    """The result of a rendezvous: this process's rank, the world size and the shared store."""
-
-    rank: int
-    world_size: int
-    store: Store
-    hosts_store: bool
-    """Whether the store's server runs in this process and exits with it."""
-    relay: tuple[str, Secret] | None = None
-    """The address and the secret of that server."""
 
 
 def wait_transport(timeout_s: float, factory: TransportFactory | None = None) -> Transport:
-    """Returns a transport over all ranks that the environment defines.
-
-    Raises ConfigurationError or PeerError.
-    """
-    rank, world_size, store, hosts_store, relay = wait_rendezvous(timeout_s)
+    """Returns a transport over the ranks of `wait_peers`."""
     factory = factory or TransportSelector()
-    return factory(store, rank, world_size, timeout_s, TransportOptions(hosts_store, relay=relay))
+    return factory(wait_peers(timeout_s), timeout_s)
 
 
-def wait_rendezvous(timeout_s: float) -> RendezvousInfo:
-    """Finds the other ranks from RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT.
+def wait_peers(timeout_s: float) -> Peers:
+    """Finds the other ranks from RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Collective.
 
-    Without them there is a single rank.
-
-    Each call returns a store with a new key prefix. Raises ConfigurationError if the variables are
-    inconsistent or a multi-host run has no secret, and PeerError if another rank does not respond.
+    Without them there is a single rank. Raises ConfigurationError if the variables are inconsistent
+    or a multi-host run has no secret, and PeerError if another rank does not respond.
     """
     prefix = f"lasgd/{next(_call_numbers)}"
     rank, world_size = _rank_and_world_size()
     if world_size == 1:
-        return single_rank_rendezvous()
+        return single_rank()
     if address := os.environ.get("LASGD_STORE"):
         secret = Secret.from_environment()
-        hosts_store = False
+        hosts_relay = False
         if secret is None:
             raise ConfigurationError(
                 f"LASGD_STORE={address} is set, LASGD_SECRET is not; set both, or neither"
             )
     else:
-        bootstrap = PrefixStore(prefix, _connect_bootstrap_store(rank, world_size, timeout_s))
-        discovery = _StoreDiscovery(bootstrap, rank, world_size, timeout_s)
+        bootstrap = _connect_bootstrap_store(rank, world_size, timeout_s)
+        discovery = _StoreDiscovery(bootstrap, prefix, rank, world_size, timeout_s)
         address, secret = discovery.wait_address_and_secret()
-        hosts_store = rank == 0
-    store = PrefixStore(prefix, _client(address, secret))
-    return RendezvousInfo(rank, world_size, store, hosts_store, relay=(address, secret))
+        hosts_relay = rank == 0
+
+    messenger = create_messenger(address, secret)
+    try:
+        with contextlib.closing(StoreClient(address, secret, waits_for_restart=False)) as client:
+            store = SharedStore(client, timeout_s)
+            contacts, is_near = _wait_contacts(store, prefix, messenger, rank, world_size)
+    except BaseException:
+        messenger.close(flush=False)
+        raise
+    return Peers(
+        messenger,
+        contacts,
+        prefix,
+        owns_messenger=True,
+        hosts_relay=hosts_relay,
+        is_in_cluster=is_near,
+    )
 
 
-def single_rank_rendezvous() -> RendezvousInfo:
-    """Returns a rendezvous of only this process, with an empty store that no other can reach."""
-    if prefers_gloo():
-        return RendezvousInfo(0, 1, dist.HashStore(), False)
-    # ZeroMQ needs a relay, and PyTorch for Windows has no HashStore.
-    address, secret = _private_store()
-    store = PrefixStore(f"lasgd/{uuid.uuid4().hex}", _client(address, secret))
-    return RendezvousInfo(0, 1, store, True, relay=(address, secret))
+def single_rank() -> Peers:
+    """Returns a run of only this process, which no other can reach."""
+    messenger = Messenger(Secret.generate(), LOOPBACK, gloo_build=gloo_build())
+    return Peers(messenger, [messenger.contact], "alone", owns_messenger=True)
 
 
-def _client(address: str, secret: Secret) -> SharedStore:
-    if (address, secret) not in _clients:
-        client = StoreClient(address, secret, waits_for_restart=False)
-        _clients[address, secret] = SharedStore(client)
-    return _clients[address, secret]
+def _wait_contacts(
+    store: SharedStore, prefix: str, messenger: Messenger, rank: int, world_size: int
+) -> tuple[list[Contact], bool]:
+    """Returns the contacts of all ranks, and whether this one is in the cluster of the store."""
+    context = f"rank {rank} of {world_size}"
+    own = encode([PROTOCOL_VERSION, world_size, messenger.contact])
+    contacts = []
+    other = 0  # it or its launcher hosts the store
+    try:
+        if store.claim(f"{prefix}/{rank}", own) != own:
+            raise ConfigurationError(
+                f"{context}: RANK={rank} is taken by another process. Each process needs its own "
+                "RANK, and each run its own MASTER_PORT"
+            )
+        is_near = ipaddress.ip_address(messenger.host).is_private and _is_near(store)
+        for other in range(world_size):
+            payload = store.get(f"{prefix}/{other}")
+            sender = f"rank {other}"
+            version, size, contact = decode(
+                payload, sender, "its contact", schema=tuple[Count, Count, Contact]
+            )
+            check_protocol(version, sender)
+            if size != world_size:
+                raise ConfigurationError(
+                    f"ranks disagree on WORLD_SIZE: rank {other} has {size}, rank {rank} has "
+                    f"{world_size}. Start all ranks with the same WORLD_SIZE"
+                )
+            contacts.append(contact)
+    except OSError as error:
+        raise PeerError(
+            f"{context}: nothing from rank {other} ({error}). Start all ranks, with the same "
+            "WORLD_SIZE and MASTER_ADDR, within the timeout"
+        ) from error
+    require(contacts[rank] == messenger.contact, "the store", "this rank's contact", "it differs")
+    return contacts, is_near
 
 
-@functools.cache
-def _private_store() -> tuple[str, Secret]:
-    """Starts a store on loopback for a single rank, and returns its address and its secret."""
-    secret = Secret.generate()
-    _servers[secret] = StoreServer(LOOPBACK, 0, secret)
-    return _servers[secret].address, secret
+def _is_near(store: SharedStore) -> bool:
+    """Returns whether the link to the store is as fast as one inside a cluster."""
+    deadline_s = time.perf_counter() + MAX_PROBING_S
+    num_fast = 0
+    while num_fast < FAST_PROBES and (begin_s := time.perf_counter()) < deadline_s:
+        store.set("link probe", bytes(PROBE_BYTES))
+        num_fast += time.perf_counter() - begin_s < FAST_PROBE_S
+    return num_fast == FAST_PROBES
 
 
 @dataclass(frozen=True)
 class _StoreDiscovery:
     """Starts the authenticated store on rank 0, and publishes it in the bootstrap store."""
 
-    bootstrap: Store
+    bootstrap: dist.Store
+    prefix: str
     rank: int
     world_size: int
     timeout_s: float
@@ -154,20 +196,13 @@ class _StoreDiscovery:
                 self._publish("remote address", address)
         secret = Secret.from_environment() or self._wait_default_secret()
         if self.rank == 0:
-            return self._start_store(secret)
-        return self._wait_store(secret)
-
-    def _wait_store(self, secret: Secret | None) -> tuple[str, Secret]:
-        """Returns the address that rank 0 has published, with `secret` or else that of rank 0."""
-        entry = self._wait_value("store", 0, _is_listening)
-        address, _, published = entry.partition(" ")
-        require(
-            ADDRESS.fullmatch(address), "rank 0", "the address of its store", "it is not HOST:PORT"
-        )
-        if secret is None:
-            secret = Secret(
-                published, "the secret that rank 0 published (set LASGD_SECRET here too)"
-            )
+            if secret not in _servers:
+                _servers[secret] = StoreServer(self._wait_store_host(), 0, secret)
+            self._publish("store", _servers[secret].address)
+            return _servers[secret].address, secret
+        address = self._wait_value("store", 0, _is_listening)
+        is_valid = ADDRESS.fullmatch(address)
+        require(is_valid, "rank 0", "the address of its store", "it is not HOST:PORT")
         return address, secret
 
     def _wait_store_host(self) -> str:
@@ -182,30 +217,10 @@ class _StoreDiscovery:
             return local_address(self._wait_value("remote address", self.world_size - 1))
         return host
 
-    def _start_store(self, secret: Secret | None) -> tuple[str, Secret]:
-        """Starts the store and publishes its address. Without a `secret`, publishes a new one."""
-        host = self._wait_store_host()
-        master = _master_host()
-        published = ""
-        if secret is None:
-            secret = Secret.generate()
-            published = secret.environment()["LASGD_SECRET"]
-            logging.getLogger("lasgd").warning(
-                f"LASGD_INSECURE=1: anyone who can reach torch's store on {master or 'rank 0'} can "
-                "join this run, change its model and stop it. Set LASGD_SECRET instead; see "
-                "docs/security.md"
-            )
-        if secret not in _servers:
-            _servers[secret] = StoreServer(host, 0, secret)
-        self._publish("store", f"{_servers[secret].address} {published}")
-        return _servers[secret].address, secret
-
-    def _wait_default_secret(self) -> Secret | None:
-        """Returns the secret to use if none is set, or None if rank 0 may publish one."""
+    def _wait_default_secret(self) -> Secret:
+        """Returns the secret to use if none is set. Raises ConfigurationError on several hosts."""
         if is_single_host(self.world_size):
             return Secret.from_user_file()
-        if os.environ.get("LASGD_INSECURE") == "1":
-            return None
         # Launchers other than torchrun do not say how many ranks are local. A forged host name
         # reveals nothing.
         if "LOCAL_WORLD_SIZE" not in os.environ and self._wait_same_hostname():
@@ -213,8 +228,7 @@ class _StoreDiscovery:
         raise ConfigurationError(
             f"rank {self.rank} of {self.world_size}: a run on several hosts needs a shared secret. "
             "Run `export LASGD_SECRET=$(openssl rand -hex 32)` on one host and set the same value "
-            "on the others. To run without authentication on a trusted network, set "
-            "LASGD_INSECURE=1 on all hosts"
+            "on the others"
         )
 
     def _wait_same_hostname(self) -> bool:
@@ -226,8 +240,10 @@ class _StoreDiscovery:
 
     def _publish(self, key: str, value: str) -> None:
         # the rank that waits for the key reports the failure
-        with contextlib.suppress(*STORE_ERRORS):
-            call_with_timeout(lambda: self.bootstrap.set(key, value), STORE_TIMEOUT_S)
+        with contextlib.suppress(RuntimeError, OSError):
+            _call_with_timeout(
+                lambda: self.bootstrap.set(f"{self.prefix}/{key}", value), STORE_TIMEOUT_S
+            )
 
     def _wait_value(self, key: str, writer: int, is_valid: Callable[[str], bool] = bool) -> str:
         """Returns the value that rank `writer` sets for `key`.
@@ -240,15 +256,16 @@ class _StoreDiscovery:
             while (elapsed_s := time.perf_counter() - begin_s) < self.timeout_s:
                 # This reads in one round trip instead of three. A missing key yields the expected
                 # value.
-                payload = call_with_timeout(
-                    lambda: self.bootstrap.compare_set(key, "?", "?"), STORE_TIMEOUT_S
+                payload = _call_with_timeout(
+                    lambda: self.bootstrap.compare_set(f"{self.prefix}/{key}", "?", "?"),
+                    STORE_TIMEOUT_S,
                 )
                 value = decode_text(payload)
                 if value != "?" and is_valid(value):
                     return value
                 # Poll often at first, since the ranks usually start together.
                 time.sleep(min(0.1, 0.002 + elapsed_s / 10))
-        except STORE_ERRORS as error:
+        except (RuntimeError, OSError) as error:
             raise PeerError(
                 f"{context}: the host of torch's store, rank 0 or its launcher, does not answer "
                 f"({first_line(error)}); silent: 0. Check that its process and its machine are "
@@ -258,6 +275,23 @@ class _StoreDiscovery:
             f"{context}: nothing from rank {writer} after {elapsed_s:.3g} s. "
             "Start all ranks, with the same WORLD_SIZE and MASTER_ADDR, within the timeout"
         )
+
+
+def _call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
+    """Calls `function` on a daemon thread. Raises its exception, or TimeoutError.
+
+    TCPStore blocks indefinitely, regardless of its timeout, if the server's process is suspended.
+    """
+    result: Future[T] = Future()
+
+    def call() -> None:
+        try:
+            result.set_result(function())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=call, name="lasgd-store-request", daemon=True).start()
+    return result.result(timeout_s)
 
 
 def _master_host() -> str:
@@ -274,17 +308,17 @@ def is_single_host(world_size: int) -> bool:
     return host == "localhost"
 
 
-def _is_listening(entry: str) -> bool:
+def _is_listening(address: str) -> bool:
     """Returns False if the published address refuses connections, as after a torchrun restart."""
     try:
-        socket.create_connection(parse_address(entry.partition(" ")[0]), STORE_TIMEOUT_S).close()
+        socket.create_connection(parse_address(address), STORE_TIMEOUT_S).close()
     except (OSError, OverflowError, ValueError) as error:
         # the store client reports other errors
         return not isinstance(error, ConnectionRefusedError)
     return True
 
 
-def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> Store:
+def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> dist.Store:
     """Returns the default process group's store, or else the TCPStore at MASTER_ADDR."""
     if has_default_group():
         return dist.distributed_c10d._get_default_store()
@@ -327,8 +361,8 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> St
     try:
         # TCPStore's timeout has no effect if another program accepts the connection and never
         # responds.
-        store = call_with_timeout(connect, timeout_s + STORE_TIMEOUT_S)
-    except (*STORE_ERRORS, ValueError) as error:
+        store = _call_with_timeout(connect, timeout_s + STORE_TIMEOUT_S)
+    except (RuntimeError, OSError, ValueError) as error:
         if "EADDRINUSE" in str(error) or "address already in use" in str(error).lower():
             raise ConfigurationError(
                 f"rank {rank} of {world_size}: port {port} on {host} is in use by another program, "

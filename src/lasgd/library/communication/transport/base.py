@@ -17,9 +17,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.network.messenger import Contact, LinkStatus, Messenger
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store import Store
+from lasgd.library.communication.network.messenger import LinkStatus
+from lasgd.library.communication.transport.peers import Peers
 
 Rows = Tensor | Sequence[Tensor]
 """One flat tensor per rank: the rows of a matrix, or a list of tensors that may differ in size and
@@ -53,32 +52,6 @@ def check_row(sender: int, row: Tensor, target: Tensor) -> Tensor:
             f"rank {sender} has sent {row.nbytes:,} bytes, and {target.nbytes:,} were expected"
         )
     return row
-
-
-@dataclass(frozen=True)
-class TransportOptions:
-    """The settings that a rendezvous passes to a transport factory."""
-
-    hosts_store: bool = False
-    """Whether the store's server runs in this process. Leaving then waits briefly for the other
-    ranks."""
-    fail_fast: bool = False
-    """Whether to test connectivity before connecting, and to raise errors without waiting for
-    peers' diagnoses."""
-    route_to: str | None = None
-    """A host whose route selects the local address. The default is MASTER_ADDR."""
-    cores: int | None = None
-    """The CPU cores that the ranks of this transport share on this host. The default is all usable
-    cores."""
-    relay: tuple[str, Secret] | None = None
-    """In a static run, the address and the secret of the store's server, which can relay messages.
-    """
-    messenger: Messenger | None = None
-    """In an elastic run, this process's messenger, which outlives the transport."""
-    contacts: Sequence[Contact] = ()
-    """The messengers of all ranks, in rank order, if `messenger` is set."""
-    channel: str = ""
-    """A name that is equal on all ranks, and that no other transport of the `messenger` has."""
 
 
 @runtime_checkable
@@ -122,19 +95,11 @@ class Transport(Protocol):
         """Fills row j of `received` with the `chunk` of rank j. Returns the completion time."""
         ...
 
-    def wait_broadcast(self, tensor: Tensor, source: int, timeout_s: float) -> None:
-        """Overwrites the tensor with that of rank `source`."""
-        ...
-
     def wait_exchange(self, topic: str, value: bytes, timeout_s: float) -> list[bytes]:
         """All-gathers a short byte string and returns the values in rank order.
 
         Each `topic` can be used once.
         """
-        ...
-
-    def publish(self, topic: str, value: bytes, timeout_s: float) -> None:
-        """Contributes `value` to the other ranks' `wait_exchange` on `topic`, without waiting."""
         ...
 
     def wait_gradient_group(self, timeout_s: float) -> DDPProcessGroup:
@@ -167,9 +132,9 @@ class Transport(Protocol):
         ...
 
 
-TransportFactory = Callable[[Store, int, int, float, TransportOptions], Transport]
-"""Creates a connected transport from (store, rank, world_size, timeout_s, options), or raises
-PeerError."""
+TransportFactory = Callable[[Peers, float], Transport]
+"""Creates a connected transport from (peers, timeout_s), or raises PeerError. It takes ownership of
+the peers."""
 
 
 class DDPProcessGroup(Protocol):

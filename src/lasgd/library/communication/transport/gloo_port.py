@@ -18,34 +18,26 @@ from lasgd.library.system import listeners
 _creation_lock = threading.Lock()
 
 
-def listen(
-    address: str | None, interfaces: list[str], count: int = 1, retries: int = 3
-) -> tuple[list[Any], Callable[[], None]]:
-    """Creates `count` Gloo devices on `address` or, if it is None, on each of the `interfaces`.
+def listen(address: str, retries: int = 3) -> tuple[Any, Callable[[], None]]:
+    """Creates a Gloo device on `address`.
 
-    Returns the devices and a function that blocks new connections to their ports, or logs a warning
-    if it cannot.
+    Returns the device and a function that blocks new connections to its port, or logs a warning if
+    it cannot.
     """
-    if address is None:
-        bindings = [{"interface": name} for name in interfaces]
-    else:
-        bindings = [{"hostname": address}]
     # Gloo does not expose its sockets, so they are identified as the listeners that appear during
     # this block.
     with _creation_lock:
         existing = listeners.find_listeners()
-        devices = []
-        for binding in bindings:
-            devices += [dist.ProcessGroupGloo.create_device(**binding) for _ in range(count)]
+        device = dist.ProcessGroupGloo.create_device(hostname=address)
         opened = listeners.find_listeners().items() - existing.items()
     # Another thread has opened a port at the same time, and that one must not be blocked.
-    if len(opened) > len(devices) and retries:
-        return listen(address, interfaces, count, retries - 1)
+    if len(opened) > 1 and retries:
+        return listen(address, retries - 1)
 
     def block_ports() -> None:
         try:
-            if len(opened) != len(devices) and listeners.CAN_BLOCK:
-                raise OSError(f"found {len(opened)} new listening sockets, expected {len(devices)}")
+            if len(opened) != 1 and listeners.CAN_BLOCK:
+                raise OSError(f"found {len(opened)} new listening sockets, expected one")
             for descriptor, _ in opened:
                 with listeners.borrow(descriptor) as listener:
                     listeners.block_connections(listener)
@@ -54,4 +46,4 @@ def listen(
                 f"Gloo's ports stay open to any client ({error}); use a firewall"
             )
 
-    return devices, block_ports
+    return device, block_ports

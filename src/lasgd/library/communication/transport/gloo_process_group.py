@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import atexit
-import hashlib
+import hmac
 import os
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -18,13 +18,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
+from lasgd.library.common.rank_state_file import is_run_over
 from lasgd.library.communication.transport import gloo_port
 from lasgd.library.communication.transport.cost import ring_bytes_sent
-from lasgd.library.communication.transport.failure_reports import (
-    STORE_TIMEOUT_S,
-    FailureReports,
-    call_with_timeout,
-)
+from lasgd.library.communication.transport.peers import POLL_INTERVAL_S, Peers
 
 T = TypeVar("T")
 
@@ -34,91 +31,55 @@ CLOSE_TIMEOUT_S = 1.0
 EXIT_TIMEOUT_S = 10.0
 """The maximum time to wait at process exit for a pending collective of a closed group."""
 
-POLL_INTERVAL_S = 0.5
-"""How often a rank that waits for a collective checks whether another rank has reported a failure.
-"""
-
-MAX_CONNECTIONS = 4
-"""The maximum number of parallel connections to a peer. It is an estimate."""
-
-MIN_CHUNK_BYTES = 8 << 20
-"""The minimum chunk size when a tensor is split over several connections."""
-
-
-def connections_per_peer(hosts: Sequence[str], cores: Sequence[int]) -> int:
-    """Returns how many connections to open to each peer, given every rank's host and core count.
-
-    One connection saturates one core at each end, at about 1 GB/s.
-    """
-    cores_per_rank = [count // hosts.count(host) for host, count in zip(hosts, cores, strict=True)]
-    return max(1, min(MAX_CONNECTIONS, *cores_per_rank))
-
 
 class GlooProcessGroup:
     """A ProcessGroupGloo that raises PeerError, and can be closed while a collective is pending."""
 
-    def __init__(
-        self,
-        store: dist.Store,
-        rank: int,
-        world_size: int,
-        timeout_s: float,
-        failure_reports: FailureReports,
-        address: str | None,
-        num_connections: int = 1,
-    ):
-        """Opens `num_connections` connections to each rank, which Gloo uses in turn. Collective.
+    def __init__(self, peers: Peers, name: str, address: str, timeout_s: float):
+        """Listens on `address`, and connects to all `peers`. Collective. Raises PeerError."""
+        from lasgd.library.communication.transport.torch_store import TorchStore
 
-        Listens on `address`, or without one on each interface in GLOO_SOCKET_IFNAME. Raises
-        RuntimeError or TimeoutError if a rank is missing.
-        """
-        self.failure_reports = failure_reports
+        self.peers = peers
+        self.store = TorchStore(peers, name)
+        self.gloo: dist.ProcessGroupGloo | None = None
+        """The underlying process group, or None after it has been closed."""
         self._has_left = False
+        keys = peers.wait_exchange(f"{name} keys", os.urandom(16), timeout_s)
         options = dist.ProcessGroupGloo._Options()  # pyright: ignore[reportAttributeAccessIssue]  the stubs lack it
         options._timeout = timedelta(seconds=timeout_s)
-        options._threads = 1 + num_connections  # one for the header and one per chunk
-        interfaces = os.environ.get("GLOO_SOCKET_IFNAME", "").split(",")
-        self._devices = num_connections
-        if address is None:
-            self._devices *= len(interfaces)
+        options._threads = 2  # one for the header and one for the vector
+        try:
+            device, block_port = gloo_port.listen(address)
+            options._devices = [device]
+            self.gloo = dist.ProcessGroupGloo(self.store, peers.rank, peers.world_size, options)
+            block_port()
+            self._authenticate(keys, timeout_s)
+        except (RuntimeError, PeerError) as error:
+            self.leave()
+            problem = f"no Gloo connection to the other ranks: {first_line(error)}."
+            raise PeerError(
+                f"{problem} {peers.wait_diagnosis(problem)} Ranks on several hosts must reach each "
+                "other on all ports. GLOO_SOCKET_IFNAME names the interface to use, and "
+                "LASGD_TRANSPORT=zeromq needs only one port"
+            ) from error
+        # No rank may send weights before all have checked their connections.
+        peers.wait_exchange(f"{name} authenticated", b"", timeout_s)
 
-        def connect() -> dist.ProcessGroupGloo:
-            options._devices, close_ports = gloo_port.listen(address, interfaces, num_connections)
-            connected = dist.ProcessGroupGloo(store, rank, world_size, options)
-            close_ports()
-            return connected
+    def _authenticate(self, keys: list[bytes], timeout_s: float) -> None:
+        """Raises RuntimeError unless every connection leads to a rank of this run. Collective.
 
-        self.gloo: dist.ProcessGroupGloo | None = call_with_timeout(
-            connect, timeout_s + STORE_TIMEOUT_S
-        )
-        """The underlying process group, or None after it has been closed."""
-
-    def authenticate_peers(self, keys: list[bytes], rank: int, timeout_s: float) -> bool:
-        """Returns whether every Gloo connection leads to a rank of this run. Collective.
-
-        `keys` contains one random key per rank, exchanged through the authenticated store.
+        Gloo does not authenticate, so any client that reaches its port first can take a rank's
+        place. `keys` contains one random key per rank, which only the ranks know.
         """
+        rank = self.peers.rank
         sent = torch.tensor([[*_proof(key, rank)] for key in keys], dtype=torch.uint8)
-        expected = torch.tensor(
-            [[*_proof(keys[rank], other)] for other in range(len(keys))], dtype=torch.uint8
-        )
-        options = dist.AllToAllOptions()
-        options.timeout = timedelta(seconds=timeout_s)
-        # Gloo uses its devices in turn, so one collective per device tests every connection.
-        for _ in range(self._devices):
-            received = torch.zeros_like(sent)
-            try:
-                gloo: Any = self.gloo
-                gloo.alltoall_base(received.view(-1), sent.view(-1), [], [], options).wait()
-            except RuntimeError:
-                return False
-            if not torch.equal(received, expected):
-                return False
-        return True
-
-    def split(self, vector: Tensor) -> Sequence[Tensor]:
-        """Splits the vector into one view per connection, or into fewer if they would be small."""
-        return vector.chunk(max(1, min(self._devices, vector.nbytes // MIN_CHUNK_BYTES)))
+        proofs = [[*_proof(keys[rank], other)] for other in range(len(keys))]
+        received = torch.zeros_like(sent)
+        options = with_timeout(dist.AllToAllOptions(), timeout_s)
+        gloo: Any = self.gloo
+        self.wait_done(gloo.alltoall_base(received.view(-1), sent.view(-1), [], [], options))
+        if received.tolist() != proofs:
+            raise RuntimeError("a client without this run's secret has connected instead of a rank")
 
     def start(self, collective: Callable[[Any], T], operation: str, timeout_s: float) -> T:
         """Starts a collective by calling `collective(gloo)`, which must not keep `gloo` alive.
@@ -160,10 +121,10 @@ class GlooProcessGroup:
         if self._has_left:  # the training thread caused the error by closing the group
             return PeerError(f"{operation}: this rank has left the group")
         self._abort()
+        problem = f"{operation} not finished after {elapsed_s:.1f} s ({first_line(error)})."
         return PeerError(
-            f"{operation} not finished after {elapsed_s:.1f} s ({first_line(error)}). "
-            f"{self.failure_reports.diagnose()} Raise timeout_s (now {timeout_s:g}) if the link is "
-            "slow; see docs/how-to/troubleshooting.md#silent-rank"
+            f"{problem} {self.peers.wait_diagnosis(problem)} Raise timeout_s (now {timeout_s:g}) "
+            "if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
     def wait_done(self, work: dist.Work) -> None:
@@ -172,7 +133,7 @@ class GlooProcessGroup:
         Raises RuntimeError if it times out or another rank reports a failure.
         """
         # Gloo does not interrupt a collective when a third rank fails, so wait in short intervals
-        # and look for failure reports in between.
+        # and look for failure notices in between.
         while True:
             try:
                 work.wait(timedelta(seconds=POLL_INTERVAL_S))
@@ -181,7 +142,9 @@ class GlooProcessGroup:
                 if work.is_completed():
                     work.wait()  # raises its error, unless it has just succeeded
                     return
-                if self._has_left or self.failure_reports.has_failure():
+                # Gloo may miss that a peer has exited while this rank was suspended. After the end
+                # of the run, no lighthouse is left to report that.
+                if self._has_left or self.peers.has_failure() or is_run_over():
                     raise RuntimeError("another rank has failed") from None
 
     def leave(self) -> None:
@@ -204,7 +167,7 @@ class GlooProcessGroup:
 
 def _proof(key: bytes, sender: int) -> bytes:
     """Returns the token with which rank `sender` authenticates itself to the owner of `key`."""
-    return hashlib.blake2b(b"%d" % sender, key=key, digest_size=16).digest()
+    return hmac.digest(key, b"%d" % sender, "sha256")
 
 
 def release_process_group(references: list[Any], abort: bool = False) -> None:
@@ -245,7 +208,7 @@ def megabytes(tensor: Tensor) -> str:
 
 def first_line(error: Exception) -> str:
     """Returns the first line of a Gloo error, without source locations, addresses and advice."""
-    text = str(error).strip().splitlines()[0].split(" This is typically")[0]
+    text = str(error).strip().partition("\n")[0].split(" This is typically")[0]
     # Source locations and addresses are in square brackets, the latter followed by a port.
     text = re.sub(r"\[[^\]]*\](:\d+)?:?\s*", "", text)
     return text.strip(" .")[:160] or type(error).__name__
@@ -265,14 +228,9 @@ class PendingAllReduce:
 class GlooDDPProcessGroup:
     """Exposes a Gloo process group to DDP, and converts its errors to PeerError."""
 
-    def __init__(
-        self,
-        connections: GlooProcessGroup,
-        store: dist.Store,
-        rank: int,
-        world_size: int,
-        timeout_s: float,
-    ):
+    def __init__(self, connections: GlooProcessGroup, timeout_s: float):
+        rank = connections.peers.rank
+        world_size = connections.peers.world_size
         self.bytes_sent = 0
         """The gradient bytes that this rank has sent. The thread that waits for the all-reduces
         updates it."""
@@ -281,7 +239,9 @@ class GlooDDPProcessGroup:
         self._timeout_s = timeout_s
         self._context = f"rank {rank} of {world_size}"
         self._backend = connections.gloo
-        self._group: dist.ProcessGroup | None = dist.ProcessGroup(store, rank, world_size)
+        self._group: dist.ProcessGroup | None = dist.ProcessGroup(
+            connections.store, rank, world_size
+        )
         kind = dist.ProcessGroup.BackendType.GLOO
         devices = ["cpu"]
         if torch.cuda.is_available():
@@ -342,11 +302,11 @@ class GlooDDPProcessGroup:
 
     def check_peers(self) -> None:
         """Closes the group and raises PeerError if another rank has reported a failure."""
-        if self._connections.failure_reports.has_failure():
+        peers = self._connections.peers
+        if peers.has_failure():
             self.leave()
-            raise PeerError(
-                f"another rank has failed. {self._connections.failure_reports.diagnose()}"
-            )
+            problem = "another rank has failed."
+            raise PeerError(f"{problem} {peers.wait_diagnosis(problem)}")
 
     def leave(self) -> None:
         """Closes the group. The connections stay open until DDP has released its reference too."""

@@ -4,44 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import ipaddress
 import logging
 import os
-import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+import socket
+from dataclasses import dataclass
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.common.protocol import Label, decode_all, encode
 from lasgd.library.common.rank_state_file import detail_level
 from lasgd.library.common.torch_distributed import gloo_build, require_gloo
 from lasgd.library.communication.network import interfaces
-from lasgd.library.communication.network.messenger import Contact, Messenger
+from lasgd.library.communication.network.messenger import Messenger
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.sockets import format_address, parse_address
-from lasgd.library.communication.network.store import Store
-from lasgd.library.communication.transport.base import Transport, TransportOptions
-from lasgd.library.communication.transport.connectivity import wait_unreachable_pairs
+from lasgd.library.communication.transport.base import Transport
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.communication.transport.store_exchange import StoreExchange
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 
 TRANSPORTS = ("auto", "gloo", "zeromq")
 RELIABLE_GLOO_SYSTEM = "Linux"
 """Gloo is unreliable on Windows (pytorch#150381), and untested on macOS."""
-MAX_CLUSTER_ROUND_TRIP_S = 0.005
-"""A rank whose requests to the store take longer than this is not in the same cluster as the store.
-"""
-FAR_ROUND_TRIP_S = 0.15
-"""After a request that takes this long, no more are timed, because they would delay the start."""
-TIMED_REQUESTS = 3
-PROBE_BYTES = 4096
-MAX_PROBE_S = 0.02
-"""Gloo's protocol adds kilobytes to every round, so it needs a link that carries them quickly."""
-PROBES = 6
-"""A rate limiter passes a short burst at full speed, so a single probe would not reveal it."""
-DISTANT_WAIT_S = 3.0
-"""How long each request of a distant rank waits in the store for the other ranks."""
+DIAL_TIMEOUT_S = 2.5
+"""The timeout of a trial connection. It allows for the retransmission of a lost packet."""
 MAX_PEER_PORTS = 64
 
 _logged: set[str] = set()
@@ -51,11 +35,10 @@ _logged: set[str] = set()
 class TransportSelector:
     """The default `TransportFactory`.
 
-    All ranks choose the same transport, and one log line names it.
-
-    "auto" chooses Gloo if all ranks have the same release of it on Linux, and if they are on one
-    host or form a static run inside a cluster: they have private addresses, reach each other, and
-    have a fast link to the store. In every other case the traffic is encrypted.
+    The ranks use Gloo if all of them vote for it, and otherwise ZeroMQ, which encrypts. A rank
+    votes for Gloo only if it can connect to all others. With "auto", they must also have the same
+    release of it on Linux, and share a host or form a static run inside a cluster. An elastic run
+    on several hosts is encrypted, because a member from anywhere may join later.
     """
 
     name: str = "auto"
@@ -68,171 +51,67 @@ class TransportSelector:
                 "Use the default transport and another algorithm, or another build of PyTorch",
             )
 
-    def __call__(
-        self,
-        store: Store,
-        rank: int,
-        world_size: int,
-        timeout_s: float,
-        options: TransportOptions,
-    ) -> Transport:
-        """Connects to the other ranks.
+    def __call__(self, peers: Peers, timeout_s: float) -> Transport:
+        """Connects to the other ranks. Raises PeerError or ConfigurationError."""
+        try:
+            if not self._votes_for_gloo(peers):
+                peers.publish("transport", b"")  # this decides it, so no other vote is awaited
+            elif all(peers.wait_exchange("transport", b"gloo", timeout_s)):
+                self._log_choice(peers, uses_gloo=True)
+                return GlooTransport(peers, timeout_s)
+        except BaseException as error:
+            peers.leave(str(error))
+            raise
+        self._log_choice(peers, uses_gloo=False)
+        return ZmqTransport(peers)
 
-        Raises PeerError, or ConfigurationError if the ranks' settings conflict.
-        """
-        if options.contacts:
-            return self._connect_elastic(store, rank, world_size, timeout_s, options)
-        return self._connect_static(store, rank, world_size, timeout_s, options)
-
-    def _connect_elastic(
-        self,
-        store: Store,
-        rank: int,
-        world_size: int,
-        timeout_s: float,
-        options: TransportOptions,
-    ) -> Transport:
-        """Chooses without communication, from the contacts that the lighthouse has sent to all."""
-        is_local = _share_host(options.contacts)
-        self._check_builds(options.contacts)
-        # Even inside a cluster, "auto" encrypts, because a member from anywhere may join later.
-        suits_gloo = is_local and _all_prefer_gloo(options.contacts)
-        if self.name == "zeromq" or (self.name == "auto" and not suits_gloo):
-            # On several machines every rank logs the choice, since each machine has its own log.
-            if world_size > 1 and (rank == 0 or not is_local):
-                _log_choice("zeromq", is_local)
-            return ZmqTransport(rank, options)
-        if world_size > 1 and rank == 0:
-            _log_choice("gloo", is_local)
-        return GlooTransport(store, rank, world_size, timeout_s, options)
-
-    def _connect_static(
-        self,
-        store: Store,
-        rank: int,
-        world_size: int,
-        timeout_s: float,
-        options: TransportOptions,
-    ) -> Transport:
-        """Registers in the store, and chooses together with the other ranks."""
-        exchange = StoreExchange(store, rank, world_size, options)
-        with exchange.reporting_errors(), contextlib.ExitStack() as cleanup:
-            if options.relay is None:
-                exchange.wait_registered(timeout_s)
-            else:
-                # The messenger is created before it is known to be needed. It then connects to the
-                # relay during the registration and the choice, which saves five round trips.
-                relay, secret = options.relay
-                messenger = create_messenger(relay, secret)
-                cleanup.callback(messenger.close, flush=False)
-                exchange.wait_registered(timeout_s)
-                contacts = self._wait_zeromq_contacts(exchange, messenger.contact, relay, timeout_s)
-                if contacts:
-                    cleanup.pop_all()
-                    options = replace(options, messenger=messenger, contacts=contacts)
-                    return ZmqTransport(rank, options, owns_messenger=True)
-        return GlooTransport(store, rank, world_size, timeout_s, options, exchange)
-
-    def _wait_zeromq_contacts(
-        self, exchange: StoreExchange, own: Contact, relay: str, timeout_s: float
-    ) -> list[Contact]:
-        """Returns the contacts of all ranks if they choose ZeroMQ, or an empty list for Gloo."""
-        relay_host, _ = parse_address(relay)
-        address = interfaces.local_address(relay_host, interfaces.configured_interface())
-        is_near = self.name == "auto" and _is_near_store(exchange, address, timeout_s)
-        # Polling costs traffic, so a distant rank lets its requests wait in the store instead.
-        blocks_s = 0.0
-        if exchange.round_trip_s > MAX_CLUSTER_ROUND_TRIP_S and not interfaces.is_loopback(address):
-            blocks_s = DISTANT_WAIT_S
-        payload = encode([self.name, is_near, own])
-        payloads = exchange.wait_exchange("joining the run", payload, timeout_s, blocks_s)
-        ranks = range(exchange.world_size)
-        rows = decode_all(payloads, ranks, "its contact", schema=tuple[Label, bool, Contact])
-        names, are_near, contacts = map(list, zip(*rows, strict=True))
-        if len(set(names)) > 1:
-            raise ConfigurationError(
-                f"ranks disagree on transport: they have {', '.join(names)}. Choose one for all"
-            )
-
-        # The choice depends only on values that all ranks have received, so it is equal on all.
-        is_local = _share_host(contacts)
-        self._check_builds(contacts)
-        if self.name != "auto":
-            name = self.name
-        elif not _all_prefer_gloo(contacts):
-            name = "zeromq"
-        elif is_local or (all(are_near) and _wait_fully_connected(exchange, address, timeout_s)):
-            name = "gloo"
-        else:
-            name = "zeromq"
-        if exchange.world_size > 1 and exchange.rank == 0:
-            _log_choice(name, is_local)
-        return contacts if name == "zeromq" else []
-
-    def _check_builds(self, contacts: Sequence[Contact]) -> None:
-        """Raises ConfigurationError if Gloo was requested, but cannot connect these ranks."""
-        builds = sorted({contact.gloo_build or "a build without Gloo" for contact in contacts})
+    def _votes_for_gloo(self, peers: Peers) -> bool:
+        builds = sorted({contact.gloo_build or "no Gloo" for contact in peers.contacts})
         if self.name == "gloo" and len(builds) > 1:
             raise ConfigurationError(
                 'transport="gloo", which the DDP baseline implies, needs the same operating system '
                 f"and release of PyTorch on all ranks, but they have {' and '.join(builds)}. Use "
                 "the default transport and another algorithm"
             )
+        is_reliable = len(builds) == 1 and builds[0].startswith(RELIABLE_GLOO_SYSTEM)
+        is_suitable = is_reliable and (peers.is_local or peers.is_in_cluster)
+        is_wanted = self.name == "gloo" or (self.name == "auto" and is_suitable)
+        return is_wanted and (peers.is_local or _reaches_all(peers))
+
+    def _log_choice(self, peers: Peers, uses_gloo: bool) -> None:
+        if uses_gloo and peers.is_local:
+            text = "Gloo, not encrypted, on loopback"
+        elif uses_gloo:
+            text = "Gloo, not encrypted. Outside a trusted network, set LASGD_TRANSPORT=zeromq"
+        else:
+            text = "ZeroMQ, encrypted and authenticated"
+            if self.name == "gloo":
+                text += (
+                    ", because not all ranks want Gloo and reach each other directly. "
+                    "GLOO_SOCKET_IFNAME names the interface to use"
+                )
+        # On several machines every rank logs the choice, since each machine has its own log.
+        is_logger = peers.world_size > 1 and (peers.rank == 0 or not peers.is_local)
+        if is_logger and text not in _logged:  # an elastic run chooses again in every generation
+            _logged.add(text)
+            logging.getLogger("lasgd.transport").log(detail_level(), f"transport: {text}")
 
 
-def prefers_gloo() -> bool:
-    """Returns whether "auto" would choose Gloo for a run of only this process."""
-    return gloo_build().startswith(RELIABLE_GLOO_SYSTEM)
+def _reaches_all(peers: Peers) -> bool:
+    """Returns whether this rank can open a TCP connection to each other one.
 
-
-def _all_prefer_gloo(contacts: Sequence[Contact]) -> bool:
-    builds = {contact.gloo_build for contact in contacts}
-    return len(builds) == 1 and builds.pop().startswith(RELIABLE_GLOO_SYSTEM)
-
-
-def _share_host(contacts: Sequence[Contact]) -> bool:
-    return len({contact.host for contact in contacts}) == 1
-
-
-def _wait_fully_connected(exchange: StoreExchange, address: str, timeout_s: float) -> bool:
-    """Returns whether all pairs of ranks can connect, as Gloo requires. Collective."""
-    all_gather = functools.partial(exchange.wait_exchange, timeout_s=timeout_s)
-    return not wait_unreachable_pairs(all_gather, exchange.rank, address)
-
-
-def _is_near_store(exchange: StoreExchange, address: str, timeout_s: float) -> bool:
-    """Returns whether this rank, which has the IP `address`, is in the cluster of the store."""
-    if not ipaddress.ip_address(address).is_private or exchange.round_trip_s >= FAR_ROUND_TRIP_S:
+    Gloo itself takes a long time to detect an unreachable peer, and it crashes the process if a
+    connection completes after the wait for it has timed out.
+    """
+    if os.environ.get("LASGD_PEER_ADDRESS"):  # only the messenger's port is mapped
         return False
-    if not _is_fast(exchange.failure_reports.has_failure, MAX_CLUSTER_ROUND_TRIP_S):
+    try:
+        for peer in peers.others:
+            address = parse_address(peers.contacts[peer].address)
+            socket.create_connection(address, DIAL_TIMEOUT_S).close()
+    except (OSError, ValueError):
         return False
-    probe = functools.partial(exchange.publish, "link probe", bytes(PROBE_BYTES), timeout_s)
-    return all(_is_fast(probe, MAX_PROBE_S) for _ in range(PROBES))
-
-
-def _is_fast(request: Callable[[], object], limit_s: float) -> bool:
-    # Load can delay a request but never speed it up, so a single fast one is enough.
-    for _ in range(TIMED_REQUESTS):
-        begin_s = time.perf_counter()
-        request()
-        duration_s = time.perf_counter() - begin_s
-        if duration_s < limit_s:
-            return True
-        if duration_s >= FAR_ROUND_TRIP_S:
-            break
-    return False
-
-
-def _log_choice(name: str, is_local: bool) -> None:
-    if name == "zeromq":
-        text = "ZeroMQ, encrypted and authenticated"
-    elif is_local:
-        text = "Gloo, not encrypted, on loopback"
-    else:
-        text = "Gloo, not encrypted. Outside a trusted network, set LASGD_TRANSPORT=zeromq"
-    if text not in _logged:  # an elastic run chooses again in every generation
-        _logged.add(text)
-        logging.getLogger("lasgd.transport").log(detail_level(), f"transport: {text}")
+    return True
 
 
 def create_messenger(relay: str, secret: Secret) -> Messenger:

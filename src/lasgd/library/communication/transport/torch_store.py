@@ -1,4 +1,4 @@
-"""Passes a store to Gloo or to `init_process_group`.
+"""The store through which Gloo connects the ranks.
 
 This is the only module that cannot be imported without `torch.distributed`, so import it where it
 is used.
@@ -6,16 +6,19 @@ is used.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from datetime import timedelta
 
 import torch.distributed as dist
 
-from lasgd.library.communication.network.store import PrefixStore, Store
+from lasgd.library.common.errors import PeerError
+from lasgd.library.communication.network.message_stream import Priority
+from lasgd.library.communication.transport.peers import POLL_INTERVAL_S, Peers
 
 
-class TorchStore(PrefixStore, dist.Store):  # pyright: ignore[reportIncompatibleMethodOverride]
-    """The keys of `store` that start with `prefix`, as a `torch.distributed.Store`.
+class TorchStore(dist.Store):
+    """A `torch.distributed.Store` that sends each value to all `peers`. A key is set only once.
 
     Keep a Python reference to it for as long as C++ code may use it. Otherwise torch raises "Not
     implemented".
@@ -24,20 +27,34 @@ class TorchStore(PrefixStore, dist.Store):  # pyright: ignore[reportIncompatible
     timeout: timedelta
     """The default timeout of `wait`, held by the base class."""
 
-    def __init__(self, prefix: str, store: Store):
-        PrefixStore.__init__(self, prefix, store)
-        dist.Store.__init__(self)
+    def __init__(self, peers: Peers, name: str):
+        super().__init__()
+        self._peers = peers
+        self._channel = f"{peers.channel} {name}"
+        self._values: dict[str, bytes] = {}
+
+    def set(self, key: str, value: str | bytes) -> None:
+        """Sets the key's value on all ranks."""
+        content = value.encode() if isinstance(value, str) else bytes(value)
+        for contact in self._peers.contacts:
+            self._peers.messenger.send(contact.name, self._channel, key, content, Priority.CONTROL)
+
+    def get(self, key: str) -> bytes:
+        """Waits until `key` exists and returns its value."""
+        self.wait([key])
+        return self._values[key]
 
     def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Returns as soon as all `keys` exist."""
-        super().wait(list(keys), timeout or self.timeout)
+        """Returns as soon as all `keys` exist. Raises PeerError."""
+        deadline_s = time.perf_counter() + (timeout or self.timeout).total_seconds()
+        for key in keys:
+            while key not in self._values:
+                message = self._peers.messenger.wait_receive(self._channel, key, POLL_INTERVAL_S)
+                if message is not None:
+                    self._values[key] = bytes(message)
+                elif self._peers.has_failure() or time.perf_counter() > deadline_s:
+                    raise PeerError("a rank has not sent its address")
 
     def clone(self) -> TorchStore:
         """Returns this store itself. It is thread-safe, so no copy is needed."""
         return self
-
-    def has_extended_api(self) -> bool:
-        """Returns True, so that Gloo uses `multi_get`."""
-        return True
-
-    deleteKey = PrefixStore.delete_key  # the name by which C++ calls it

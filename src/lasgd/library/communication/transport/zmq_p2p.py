@@ -11,15 +11,14 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.network.message_stream import Message
-from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.transport.base import P2PMessage
+from lasgd.library.communication.transport.peers import Peers
 
 MAX_QUEUED_MESSAGES = 1000
 """Maximum number of messages that wait to be sent to a rank. Algorithms wait for replies, so one or
@@ -32,27 +31,15 @@ _DTYPES = (None, torch.float32, torch.float64, torch.bfloat16, torch.float16, to
 class ZmqP2PTransport:
     """Sends and receives encrypted point-to-point tensor messages between ranks."""
 
-    def __init__(
-        self,
-        messenger: Messenger,
-        contacts: Sequence[Contact],
-        channel: str,
-        owns_messenger: bool = False,
-    ):
-        """Creates the transport between the ranks that `contacts` lists.
-
-        `channel` must be equal on all of them, and otherwise unused.
-        """
+    def __init__(self, peers: Peers):
+        """Uses the connections of `peers`. Leave this transport before them."""
         self.bytes_sent = 0
-        self._contacts = contacts
-        names = [contact.name for contact in contacts]
-        self._messenger = messenger
-        self._names = names
-        self._channel = channel
-        self._owns_messenger = owns_messenger
-        self._rank = names.index(messenger.contact.name)
+        self._messenger = peers.messenger
+        self._names = [contact.name for contact in peers.contacts]
+        self._channel = f"{peers.channel} p2p"
+        self._rank = peers.rank
         self._queued: list[deque[threading.Event]] = [
-            deque(maxlen=MAX_QUEUED_MESSAGES) for _ in names
+            deque(maxlen=MAX_QUEUED_MESSAGES) for _ in self._names
         ]
         self._send_lock = threading.Lock()
         self._has_left = False
@@ -80,9 +67,6 @@ class ZmqP2PTransport:
                 )
             if self._has_left:
                 return
-            if not queued:
-                # Connecting on first use avoids connections that the topology never needs.
-                self._messenger.add(self._contacts[peer])
             if peer != self._rank:
                 self.bytes_sent += len(content)
             is_copied = self._messenger.send(
@@ -127,8 +111,6 @@ class ZmqP2PTransport:
         with self._send_lock:
             self._has_left = True
         self._messenger.close_channel(self._channel)
-        if self._owns_messenger:
-            self._messenger.close(flush=False)
 
 
 def _encode(values: Tensor | None, weight: float, tag: int, due_s: float) -> bytes:

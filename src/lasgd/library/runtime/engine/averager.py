@@ -33,7 +33,6 @@ from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField, check_header
 from lasgd.library.core.stream_fences import StagingBuffer
-from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 
 T = TypeVar("T")
 
@@ -59,8 +58,6 @@ class Averager:
         self._group = group
         self._replica = replica
         self._buffer = StagingBuffer(replica.fences.host_buffer)
-        self.mean_transfer: MeanTransfer | None = None
-        """Sends the latest mean to joining ranks. Only compressed rounds need that."""
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -128,8 +125,6 @@ class CompressingAverager(Averager):
         latest = replica.parameters(replica.store.share_mean())
         replica.fences.after_training()  # orders the communicator's first access after that copy
         self._all_reduce = CompressedAllReduce(group.rank, group.members, latest, replica.fences)
-        self._transfer = MeanTransfer(self._all_reduce, group, replica, run_state)
-        self.mean_transfer = self._transfer
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -162,9 +157,7 @@ class CompressingAverager(Averager):
         if not weight:
             return AllReduceResult(None, header), arrived_s
         # Later rounds may be compressed, and then encode their differences from this mean.
-        sent = request.sent
-        store = partial(self._all_reduce.store_mean, total, sent.begin, weight)
-        values = self._transfer.wait_updated(store, sent.begin, sent.values.nbytes, timeout_s)
+        values = self._all_reduce.store_mean(total, request.sent.begin, weight)
         return AllReduceResult(values, header), arrived_s
 
     # Compressed rounds
@@ -183,10 +176,8 @@ class CompressingAverager(Averager):
         encoded = self._encode(codec, sent)
         if encoded is None:
             _, arrived_s = group.wait_all_reduce(header, torch.empty(0), timeout_s)
-            gathered = torch.empty(0, dtype=torch.uint8)
         else:
             arrived_s = self._wait_exchanged(codec, encoded, header, timeout_s)
-            gathered = encoded.gathered
         self._check(header)
         if not any(_weights(header)):
             return AllReduceResult(None, header), arrived_s
@@ -204,17 +195,11 @@ class CompressingAverager(Averager):
 
         # The latest mean changes only after the last communication that can fail, so that a failed
         # round leaves it as it was.
-        def update() -> Tensor:
-            if encoded is not None:
-                encoded.finish()
-            mean = self._all_reduce.latest[sent.begin : end]
-            if buffers is not None:
-                buffers.write(mean[parameters:])
-            if is_sparse:
-                self._transfer.remember(sent.begin, parameters, gathered)
-            return mean
-
-        mean = self._transfer.wait_updated(update, sent.begin, gathered.nbytes, timeout_s)
+        if encoded is not None:
+            encoded.finish()
+        mean = self._all_reduce.latest[sent.begin : end]
+        if buffers is not None:
+            buffers.write(mean[parameters:])
         has_buffers = not is_sparse or buffers is not None
         result = AllReduceResult(mean, header, is_sparse=is_sparse, has_buffers=has_buffers)
         return result, arrived_s
@@ -352,7 +337,6 @@ class CompressingAverager(Averager):
 
         After a change of the layout, a cycle of full-precision rounds makes it equal on all ranks.
         """
-        self._transfer.end()  # its pieces are views of the old vector
         self._all_reduce.free_buffers()
         self._all_reduce.replace_mean(self._replica.store.share_mean())
 

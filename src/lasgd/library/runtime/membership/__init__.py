@@ -4,9 +4,7 @@
 same model and run state. Start with `manager`, which describes one membership change.
 
 - At the start, `initial_sync` compares settings and models, and copies weights with `broadcast`.
-  `forwarding` lets the receivers of such a copy share the sending.
 - Before a rank joins, `frozen_weights` sends it the tensors that are never averaged.
-- After a change, `mean_transfer` sends the latest mean to ranks that have missed compressed rounds.
 - `departure` decides when a rank may leave.
 - `trained_parameters` finds unfrozen parameters, which the manager then adds to the averaged ones.
 - At the end, `final_rounds` completes the final average despite lost ranks, and `final_buffers`

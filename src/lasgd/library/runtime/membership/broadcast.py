@@ -1,23 +1,24 @@
-"""Copies tensors from one rank to others, and sends each rank only the pieces that it lacks.
+"""Copies tensors from one rank to the others. It is the only way in which weights are sent whole.
 
-The source lists the digests of its pieces, every rank answers which ones it lacks, and those travel
-in chunks, which the receivers forward to each other (forwarding.py). Timeouts apply to each chunk.
-A piece that has arrived stays, so a transfer that is repeated with another source continues.
+The source lists the digests of its tensors, and every rank answers which ones it lacks. Those
+travel in chunks along a chain of the ranks that lack any. Each forwards a chunk while it receives
+the next one, so no link carries them twice. Every step is one all-to-all:
 
-Tensors travel in the precision of the source. A rank with another one converts them.
+    step k   the rank at position p sends chunk k - p to its successor; the source has position 0
+
+Timeouts apply to each step. A tensor is written only when all of it has arrived, and need not
+travel again if the transfer is repeated. A rank with another precision than the source converts it.
 """
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import hashlib
 import math
-from collections import defaultdict
+import time
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated, NamedTuple
+from typing import Annotated
 
-import numpy as np
 import torch
 from msgspec import Meta
 from torch import Tensor
@@ -27,135 +28,25 @@ from lasgd.library.common.precision import INTERCHANGEABLE_DTYPES
 from lasgd.library.common.protocol import Count, Label, require
 from lasgd.library.common.transfer_progress import TransferProgress
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.runtime.membership.forwarding import wait_forwarded
 
-PIECE_BYTES = 2**18
-"""Tensors are compared in pieces of at most this size."""
-
-MIN_CHUNKS = 32
+MIN_CHUNK_BYTES = 2**18
 MAX_CHUNK_BYTES = 2**22
-"""A transfer has about this many chunks, to show its progress, or more if it is large."""
-
-STEP_COST_BYTES = 2**16
-"""A step of a transfer leaves a link idle for about as long as these bytes would take."""
-
-ALIGNMENT_BYTES = 16
-"""A chunk ends at a multiple of this within a piece, so that it divides no element."""
-
-LENGTH_BYTES = 4
-HASH_BYTES = 16
-DIGEST_BYTES = LENGTH_BYTES + HASH_BYTES
+CHUNKS = 32
+"""A transfer has this many chunks, within those limits. Each receiver delays the end by one."""
 
 MAX_RESIZED_ELEMENTS = 2**20
 """Limits the memory that another rank can make this rank allocate for a resized buffer."""
 
-_PRECISIONS = dict(enumerate(INTERCHANGEABLE_DTYPES, start=1))
-_END_OF_PRECISIONS = b"\0"
-_WRONG_SIZES = "they do not have the expected sizes"
-
+_Listing = list[tuple[Label, Count, Label]]  # the dtype, the bytes and the digest of each tensor
 _Shapes = list[Annotated[list[Count], Meta(max_length=64)]]
 
 
-class _Span(NamedTuple):
-    """The bytes of one piece that are in one chunk."""
-
-    piece: int
-    begin: int
-    size: int
-
-
-def digest(data: bytes | memoryview) -> bytes:
-    """Returns the length of `data` in four bytes, followed by 128 bits of its SHA-256."""
-    length = (len(data) % 2**32).to_bytes(LENGTH_BYTES)
-    return length + hashlib.sha256(data).digest()[:HASH_BYTES]
-
-
-def split_digests(joined: bytes) -> list[bytes]:
-    """Returns the results of `digest` that have been concatenated to `joined`."""
-    return [joined[begin : begin + DIGEST_BYTES] for begin in range(0, len(joined), DIGEST_BYTES)]
-
-
-class Pieces:
-    """The bytes of tensors of any dtype and device, in pieces that each belong to one tensor."""
-
-    def __init__(self, tensors: Iterable[Tensor], piece_bytes: int = PIECE_BYTES):
-        """The pieces are views of contiguous tensors, and of CPU copies of the others."""
-        self._tensors = [tensor.detach() for tensor in tensors if tensor.numel()]
-        self._piece_bytes = piece_bytes
-        codes = {dtype: code for code, dtype in _PRECISIONS.items()}
-        dtypes = [tensor.dtype for tensor in self._tensors]
-        self.precisions = bytes(codes[dtype] for dtype in dtypes if dtype in codes)
-        """One byte for each tensor whose dtype may differ between ranks."""
-        self._split(self.precisions)
-
-    def _split(self, precisions: bytes) -> None:
-        self.views: list[Tensor] = []
-        self._copies: list[tuple[Tensor, Tensor]] = []
-        self._incomplete: set[int] = set()
-        vars(self).pop("digests", None)
-        codes = iter(precisions)
-        for memory in self._tensors:
-            dtype = memory.dtype
-            if dtype in INTERCHANGEABLE_DTYPES:
-                dtype = _PRECISIONS[next(codes)]
-            if not memory.is_contiguous() or dtype != memory.dtype:
-                copy = memory.contiguous().cpu().to(dtype)
-                self._copies.append((memory, copy))
-                memory = copy
-            flat = memory.as_strided((memory.numel(),), (1,))
-            self.views += flat.view(torch.uint8).split(self._piece_bytes)
-
-    @contextlib.contextmanager
-    def converted(self, precisions: bytes) -> Iterator[None]:
-        """Context manager in which the pieces have another rank's `precisions`.
-
-        At its end, the tensors get the values of the pieces.
-        """
-        self._split(precisions)
-        try:
-            yield
-        finally:
-            self.flush()
-            self._split(self.precisions)
-
-    @functools.cached_property
-    def digests(self) -> list[bytes]:
-        """The digest of each piece. Only `write` and `flush` update it."""
-        return [self.current_digest(index) for index in range(len(self.views))]
-
-    def current_digest(self, index: int) -> bytes:
-        """Hashes one piece."""
-        # A copy, because `numpy` would make the tensor's storage unresizable, and observers resize
-        # their buffers.
-        return digest(self.views[index].to("cpu", copy=True).numpy().data)
-
-    @property
-    def listing(self) -> bytes:
-        """The precisions and the digests, as the source of a transfer sends them."""
-        return self.precisions + _END_OF_PRECISIONS + b"".join(self.digests)
-
-    @property
-    def summary(self) -> str:
-        """One digest of all pieces."""
-        return digest(b"".join(self.digests))[LENGTH_BYTES:].hex()
-
-    def write(self, index: int, values: Tensor, its_digest: bytes, begin: int = 0) -> None:
-        """Overwrites a piece, whose parts may come one after the other. `flush` must follow."""
-        view = self.views[index]
-        view[begin : begin + len(values)].copy_(values)
-        if begin + len(values) == len(view):
-            self.digests[index] = its_digest
-            self._incomplete.discard(index)
-        else:
-            self._incomplete.add(index)
-
-    def flush(self) -> None:
-        """Updates the tensors whose pieces are copies, and the digests of partly written pieces."""
-        while self._incomplete:
-            index = self._incomplete.pop()
-            self.digests[index] = self.current_digest(index)
-        for tensor, copy in self._copies:
-            tensor.copy_(copy)
+def digest(tensor: Tensor, dtype: torch.dtype | None = None) -> str:
+    """Returns a short hash of the tensor's bytes, after converting it to `dtype`."""
+    hasher = hashlib.sha256()
+    for part in _host_parts(tensor, dtype or tensor.dtype):
+        hasher.update(part)
+    return hasher.hexdigest()[:24]
 
 
 def wait_broadcast(
@@ -164,18 +55,179 @@ def wait_broadcast(
     timeout_s: float,
     source: int | None = None,
     what: str = "weights",
+    known: Iterable[Tensor] = (),
 ) -> None:
-    """Overwrites `tensors` with those of rank `source`, by default the lowest rank. Collective."""
-    pieces = Pieces(tensors)
+    """Overwrites `tensors` with those of rank `source`, by default the lowest rank. Collective.
+
+    A rank that needs no copy passes no tensors. One that also occurs among the tensors `known` is
+    taken from there. The source never writes to its tensors, so it may be in a backward pass.
+    `what` names the data in progress reports.
+    """
     if group.world_size == 1:
-        return
-    # The ranks often agree already, which one digest shows without listing every piece.
-    summaries = group.wait_gather("digest", pieces.summary, timeout_s, schema=Label)
-    if len(set(summaries)) == 1:
         return
     if source is None:
         source = group.members[0]
-    wait_copied(group, pieces, source, what, timeout_s)
+    sender = f"rank {source}"
+    targets = [tensor.detach() for tensor in tensors if tensor.numel()]
+    own_listing = [(str(tensor.dtype), tensor.nbytes, digest(tensor)) for tensor in targets]
+    offer = own_listing if group.rank == source else []
+    listings = group.wait_gather("tensors", offer, timeout_s, schema=_Listing)
+    listing = listings[group.members.index(source)]
+
+    dtypes = _source_dtypes(targets, listing, sender, what)
+    own_lacking = []
+    for index, (target, dtype) in enumerate(zip(targets, dtypes, strict=True)):
+        _, _, own_digest = own_listing[index]
+        _, _, wanted = listing[index]
+        if dtype != target.dtype:
+            own_digest = digest(target, dtype)
+        if own_digest != wanted:
+            own_lacking.append((index, wanted))
+    if own_lacking:
+        own_lacking = _copy_known(targets, dtypes, own_lacking, known)
+
+    own_indices = [index for index, _ in own_lacking]
+    answers = group.wait_gather("lacking", own_indices, timeout_s, schema=list[Count])
+    chain = [source]
+    for rank, answer in zip(group.members, answers, strict=True):
+        if answer:
+            is_valid = rank != source and max(answer) < len(listing)
+            require(is_valid, f"rank {rank}", f"what it lacks of {what}", "the source has no such")
+            chain.append(rank)
+    if len(chain) == 1:
+        return
+    indices = sorted(set().union(*answers))
+    total_bytes = sum(listing[index][1] for index in indices)
+    copied = [(targets[index], dtypes[index]) for index in indices if targets]
+    _wait_forwarded(group, chain, copied, total_bytes, what, timeout_s)
+
+
+def _source_dtypes(
+    targets: Sequence[Tensor], listing: _Listing, sender: str, what: str
+) -> list[torch.dtype]:
+    """Returns the dtype that each tensor has on the source. Raises MalformedMessageError."""
+    problem = "they do not have the expected sizes"
+    require(not targets or len(targets) == len(listing), sender, what, problem)
+    convertible = {str(dtype): dtype for dtype in INTERCHANGEABLE_DTYPES}
+    dtypes = []
+    for target, (name, n_bytes, _) in zip(targets, listing, strict=False):
+        dtype = target.dtype
+        if dtype in INTERCHANGEABLE_DTYPES:
+            dtype = convertible.get(name, dtype)
+        is_valid = name == str(dtype) and n_bytes == target.numel() * dtype.itemsize
+        require(is_valid, sender, what, problem)
+        dtypes.append(dtype)
+    return dtypes
+
+
+def _copy_known(
+    targets: Sequence[Tensor],
+    dtypes: Sequence[torch.dtype],
+    lacking: Sequence[tuple[int, str]],
+    known: Iterable[Tensor],
+) -> list[tuple[int, str]]:
+    """Fills the targets whose wanted digest is that of a `known` tensor, and returns the others."""
+    by_digest = {digest(tensor): tensor for tensor in known}
+    remaining = []
+    for index, wanted in lacking:
+        target = targets[index]
+        found = by_digest.get(wanted)
+        if found is not None and found.nbytes == target.numel() * dtypes[index].itemsize:
+            _write(target, dtypes[index], bytearray().join(_host_parts(found, found.dtype)))
+        else:
+            remaining.append((index, wanted))
+    return remaining
+
+
+def _wait_forwarded(
+    group: RankGroup,
+    chain: Sequence[int],
+    tensors: Sequence[tuple[Tensor, torch.dtype]],
+    total_bytes: int,
+    what: str,
+    timeout_s: float,
+) -> None:
+    """Copies `tensors` along `chain`. The other members take part too, so as not to time out."""
+    chunk_bytes = min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, total_bytes // CHUNKS))
+    num_chunks = math.ceil(total_bytes / chunk_bytes)
+    rows = [group.members.index(rank) for rank in chain]
+    is_source = group.rank == chain[0]
+    is_receiver = group.rank in chain[1:]
+    position = chain.index(group.rank) if is_source or is_receiver else len(chain)
+    label = f"rank {group.rank} receives {what} from rank {chain[0]}"
+    if is_source:
+        label = f"rank {group.rank} sends {what} to {format_ranks(chain[1:])}"
+    progress = TransferProgress(label, total_bytes if is_source or is_receiver else 0)
+
+    chunks = _read_chunks(tensors, chunk_bytes)
+    assembler = _Assembler(tensors)
+    chunk = empty = torch.empty(0, dtype=torch.uint8, device="cpu")
+    for step in range(num_chunks + len(chain) - 2):
+        sent = [empty] * group.world_size
+        received = [empty] * group.world_size
+        if is_source:
+            chunk = next(chunks, empty)
+        if position + 1 < len(chain):
+            sent[rows[position + 1]] = chunk  # a receiver has got it in the previous step
+        if is_receiver:
+            number = step - position + 1
+            chunk = empty
+            if 0 <= number < num_chunks:
+                chunk = empty.new_empty(min(chunk_bytes, total_bytes - number * chunk_bytes))
+            received[rows[position - 1]] = chunk
+        header = torch.zeros(group.world_size, 1, device="cpu")
+        group.wait_all_to_all(header, sent, received, timeout_s)
+        group.record_progress(time.perf_counter())
+        if is_receiver:
+            assembler.add(chunk)
+        progress.advance(len(chunk))
+
+
+def _read_chunks(
+    tensors: Sequence[tuple[Tensor, torch.dtype]], chunk_bytes: int
+) -> Iterator[Tensor]:
+    """Yields the bytes of the tensors in chunks of equal size, except for the last one."""
+    pending = bytearray()
+    for tensor, dtype in tensors:
+        for part in _host_parts(tensor, dtype):
+            pending += part
+            while len(pending) >= chunk_bytes:
+                yield torch.frombuffer(pending[:chunk_bytes], dtype=torch.uint8)
+                del pending[:chunk_bytes]
+    if pending:
+        yield torch.frombuffer(pending, dtype=torch.uint8)
+
+
+class _Assembler:
+    """Writes each tensor as soon as the chunks have completed it."""
+
+    def __init__(self, tensors: Sequence[tuple[Tensor, torch.dtype]]):
+        self._tensors = deque(tensors)
+        self._pending = bytearray()
+
+    def add(self, chunk: Tensor) -> None:
+        self._pending += chunk.numpy().data
+        while self._tensors:
+            tensor, dtype = self._tensors[0]
+            n_bytes = tensor.numel() * dtype.itemsize
+            if len(self._pending) < n_bytes:
+                return
+            content, self._pending = self._pending, self._pending[n_bytes:]
+            _write(tensor, dtype, content)
+            self._tensors.popleft()
+
+
+def _host_parts(tensor: Tensor, dtype: torch.dtype) -> Iterator[memoryview]:
+    """Yields the bytes of a tensor with any strides and device, after converting it to `dtype`."""
+    for part in tensor.detach().reshape(-1).split(MAX_CHUNK_BYTES // dtype.itemsize):
+        # Always a copy, because `numpy` makes a storage unresizable, and observers resize buffers.
+        copy = torch.empty(len(part), dtype=dtype, device="cpu").copy_(part)
+        yield copy.view(torch.uint8).numpy().data
+
+
+def _write(tensor: Tensor, dtype: torch.dtype, content: bytearray) -> None:
+    """Overwrites `tensor` with the first elements of `content`, which have the type `dtype`."""
+    tensor.copy_(torch.frombuffer(content, dtype=dtype, count=tensor.numel()).view(tensor.shape))
 
 
 def wait_resized(
@@ -208,148 +260,3 @@ def _resize(tensors: Sequence[Tensor], shapes: Sequence[list[int]], sender: str)
         problem = f"a tensor of the shape {list(tensor.shape)} has {shape}"
         require(is_small and is_buffer, sender, "shapes", problem)
         tensor.resize_(shape)
-
-
-def wait_copied(
-    group: RankGroup,
-    pieces: Pieces,
-    source: int,
-    what: str,
-    timeout_s: float,
-    known: Iterable[Tensor] = (),
-) -> None:
-    """Makes `pieces` equal to those of rank `source`. Collective.
-
-    A rank that needs no copy passes no pieces. A piece that also occurs in the tensors `known` is
-    taken from there. The source never writes to its tensors, so it may be in a backward pass.
-    `what` names the data in progress reports.
-    """
-    precisions, digests, sizes = _wait_listing(group, pieces, source, what, timeout_s)
-    with contextlib.ExitStack() as stack:
-        if pieces.views and precisions != pieces.precisions:
-            stack.enter_context(pieces.converted(precisions))
-        if pieces.views or group.rank == source:
-            has_equal_sizes = sizes.tolist() == [len(view) for view in pieces.views]
-            require(has_equal_sizes, f"rank {source}", f"the pieces of {what}", _WRONG_SIZES)
-        lacks = np.zeros(len(digests), dtype=bool)
-        if pieces.views and pieces.digests != digests:
-            # Even after a failure, the pieces that have arrived must reach their tensors.
-            stack.callback(pieces.flush)
-            _copy_known(pieces, digests, Pieces(known))
-            lacks[:] = [own != wanted for own, wanted in zip(pieces.digests, digests, strict=True)]
-        table = _wait_lacking(group, lacks, source, what, timeout_s)
-
-        is_source = group.rank == source
-        if is_source:
-            receivers = format_ranks(np.array(group.members)[table.any(1)].tolist())
-            label = f"rank {source} sends {what} to {receivers}"
-            total_bytes = sizes[table.any(0)].sum()
-        else:
-            label = f"rank {group.rank} receives {what} from rank {source}"
-            total_bytes = sizes[lacks].sum()
-        progress = TransferProgress(label, int(total_bytes))
-
-        origin = group.members.index(source)
-        for receivers, chunks in _plan_chunks(table, sizes):
-            chunk_sizes = [sum(span.size for span in spans) for spans in chunks]
-            read = functools.partial(_read_chunk, pieces, chunks)
-            chain = [origin, *receivers]
-            for number, chunk in wait_forwarded(group, chain, chunk_sizes, read, timeout_s):
-                if not is_source:
-                    parts = chunk.split([span.size for span in chunks[number]])
-                    for span, values in zip(chunks[number], parts, strict=True):
-                        pieces.write(span.piece, values, digests[span.piece], span.begin)
-                progress.advance(chunk.nbytes)
-
-
-def _wait_listing(
-    group: RankGroup, pieces: Pieces, source: int, what: str, timeout_s: float
-) -> tuple[bytes, list[bytes], np.ndarray]:
-    """Returns the source's precisions, and the digest and the size of each piece. Collective."""
-    is_source = group.rank == source
-    # Every rank hashes its pieces now, at the same time as the source.
-    own_listing = pieces.listing
-    if not is_source:
-        own_listing = b""
-    listings = group.wait_exchange(group.next_topic("pieces"), own_listing, timeout_s)
-    precisions, _, listing = listings[group.members.index(source)].partition(_END_OF_PRECISIONS)
-    digests = split_digests(listing)
-    sizes = np.array([int.from_bytes(entry[:LENGTH_BYTES]) for entry in digests], dtype=np.int64)
-
-    is_valid = len(listing) % DIGEST_BYTES == 0 and ((sizes > 0) & (sizes <= PIECE_BYTES)).all()
-    if is_source:
-        is_valid = is_valid and precisions == pieces.precisions
-    elif pieces.views:
-        is_valid = is_valid and len(precisions) == len(pieces.precisions)
-        is_valid = is_valid and _PRECISIONS.keys() >= set(precisions)
-    require(is_valid, f"rank {source}", f"the pieces of {what}", _WRONG_SIZES)
-    return precisions, digests, sizes
-
-
-def _copy_known(pieces: Pieces, wanted_digests: Sequence[bytes], known: Pieces) -> None:
-    """Overwrites the pieces that differ from the wanted ones, where `known` has the right bytes."""
-    available = dict(zip(known.digests, known.views, strict=True))
-    for index, wanted in enumerate(wanted_digests):
-        if pieces.digests[index] != wanted and wanted in available:
-            pieces.write(index, available[wanted], wanted)
-
-
-def _wait_lacking(
-    group: RankGroup, lacks: np.ndarray, source: int, what: str, timeout_s: float
-) -> np.ndarray:
-    """All-gathers which pieces each member `lacks`, as a table (members, pieces) of 0 and 1."""
-    own_answer = np.packbits(lacks).tobytes()
-    answers = list(group.wait_exchange(group.next_topic("lacking"), own_answer, timeout_s))
-    answers[group.members.index(group.rank)] = own_answer  # a store could have changed it
-    rows = []
-    for rank, answer in zip(group.members, answers, strict=True):
-        is_valid = len(answer) == len(own_answer) and not (rank == source and any(answer))
-        subject = f"the pieces of {what} that it lacks"
-        require(is_valid, f"rank {rank}", subject, "they are not those of the source")
-        rows.append(np.unpackbits(np.frombuffer(answer, np.uint8), count=len(lacks)))
-    return np.stack(rows)
-
-
-def _plan_chunks(
-    table: np.ndarray, sizes: np.ndarray
-) -> Iterator[tuple[Sequence[int], list[list[_Span]]]]:
-    """Cuts the pieces that the same ranks lack into chunks of equal size.
-
-    Yields the rows of those ranks in `table` (members, pieces), and their chunks.
-    """
-    is_needed = table.any(0)
-    total_bytes = int(sizes[is_needed].sum())
-    all_sizes = sizes.tolist()
-    by_receivers: dict[tuple[int, ...], list[int]] = defaultdict(list)
-    for index in np.flatnonzero(is_needed).tolist():
-        by_receivers[tuple(np.flatnonzero(table[:, index]).tolist())].append(index)
-    for receivers, indices in by_receivers.items():
-        chunk_bytes = min(MAX_CHUNK_BYTES, total_bytes // MIN_CHUNKS)
-        if hops := len(receivers) - 1:
-            # Each hop delays the end by one chunk, and each chunk by the cost of one step. This
-            # size minimizes the sum.
-            chunk_bytes = min(chunk_bytes, math.isqrt(total_bytes * STEP_COST_BYTES // hops))
-        chunk_bytes = max(PIECE_BYTES, chunk_bytes)
-        yield receivers, _cut(indices, all_sizes, chunk_bytes)
-
-
-def _cut(indices: Sequence[int], sizes: Sequence[int], chunk_bytes: int) -> list[list[_Span]]:
-    """Returns the spans of each chunk, for the pieces with these `indices`."""
-    chunks: list[list[_Span]] = []
-    room_bytes = 0
-    for index in indices:
-        begin = 0
-        while begin < sizes[index]:
-            if room_bytes < ALIGNMENT_BYTES:
-                chunks.append([])
-                room_bytes = chunk_bytes
-            size = min(sizes[index] - begin, room_bytes - room_bytes % ALIGNMENT_BYTES)
-            chunks[-1].append(_Span(index, begin, size))
-            begin += size
-            room_bytes -= size
-    return chunks
-
-
-def _read_chunk(pieces: Pieces, chunks: Sequence[list[_Span]], number: int) -> Tensor:
-    parts = [pieces.views[span.piece].narrow(0, span.begin, span.size) for span in chunks[number]]
-    return torch.cat([part.cpu() for part in parts])

@@ -11,7 +11,7 @@ from torch import nn
 
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.runtime.membership.broadcast import Pieces, wait_broadcast, wait_resized
+from lasgd.library.runtime.membership.broadcast import digest, wait_broadcast, wait_resized
 from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
 
 
@@ -28,7 +28,7 @@ def wait_equal_buffers(
     if not tensors or group.world_size == 1:
         return []
     buffers = {name: each for name, each in model.named_buffers() if has_trained and each.dim()}
-    digests = {name: Pieces([buffer]).summary for name, buffer in buffers.items()}
+    digests = {name: digest(buffer) for name, buffer in buffers.items()}
 
     def synchronize() -> None:
         source = wait_resized(group, tensors, has_trained, timeout_s)
@@ -36,4 +36,4 @@ def wait_equal_buffers(
             wait_broadcast(group, tensors, timeout_s, source, what="the final buffers")
 
     group.wait_retrying(synchronize, timeout_s)
-    return [name for name, buffer in buffers.items() if Pieces([buffer]).summary != digests[name]]
+    return [name for name, buffer in buffers.items() if digest(buffer) != digests[name]]

@@ -24,7 +24,7 @@ from lasgd.library.communication.network.message_stream import Message
 from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.transport.base import TransportOptions
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 from lasgd.library.core.model_reader import ModelReader
 from lasgd.library.core.status_header import RankStatusField
@@ -81,7 +81,7 @@ def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: 
         channel=os.urandom(8).hex(),
     )
     messenger.send(contacts[member].name, CHANNEL, "", encode(request))
-    pair = _connect(messenger, 1, request)
+    pair = _connect(messenger, request)
     try:
         # Half of the timeout leaves time to try another member.
         wait_resized(pair, tensors, may_be_source=False, timeout_s=timeout_s / 2)
@@ -160,7 +160,7 @@ class FrozenWeightServer(BackgroundComponent):
             if message is None or len(transfers) >= MAX_TRANSFERS:
                 continue
             try:
-                pair = _connect(messenger, 0, decode_request(message, messenger.contact))
+                pair = _connect(messenger, decode_request(message, messenger.contact))
             except MalformedMessageError as error:
                 # The sender is no member yet, so the run does not depend on it.
                 logging.getLogger("lasgd").warning(f"rank {group.rank}: {error}")
@@ -188,9 +188,7 @@ class FrozenWeightServer(BackgroundComponent):
         pair.leave()
 
 
-def _connect(messenger: Messenger, index: int, request: TransferRequest) -> RankGroup:
-    """Returns the group of two, in which the member has `index` 0 and the joining rank 1."""
-    options = TransportOptions(
-        messenger=messenger, contacts=request.contacts, channel=request.channel
-    )
-    return RankGroup.from_transport(ZmqTransport(index, options), request.ranks)
+def _connect(messenger: Messenger, request: TransferRequest) -> RankGroup:
+    """Returns the group of two, in which the member comes first."""
+    peers = Peers(messenger, request.contacts, request.channel)
+    return RankGroup.from_transport(ZmqTransport(peers), request.ranks)

@@ -1,8 +1,4 @@
-"""Checks at startup that all ranks have the same settings and model, and equalizes the weights.
-
-If the ranks agree already, this takes a single exchange of digests. Details and weights travel only
-after a mismatch.
-"""
+"""Checks at startup that all ranks have the same settings and model, and equalizes the weights."""
 
 from __future__ import annotations
 
@@ -28,14 +24,13 @@ from lasgd.library.core.flat_layout import (
     local_tensor,
     memory_key,
 )
-from lasgd.library.runtime.membership.broadcast import Pieces, digest, wait_copied
+from lasgd.library.runtime.membership.broadcast import wait_broadcast
 from lasgd.library.runtime.membership.frozen_weights import wait_frozen_weights
 
 # name, shape and dtype
 _Tensors = list[tuple[str, Annotated[tuple[Count, ...], Meta(max_length=64)], Label]]
-# `_Details` and `_Summary` travel as plain lists, which are validated against these schemas.
+# `_Details` travels as a plain list, which is validated against this schema.
 _DetailsRow = tuple[PositiveCount, dict[str, Any], _Tensors, _Tensors]
-_SummaryRow = tuple[Label, PositiveCount, Label | None, Label | None]
 
 
 class _Details(NamedTuple):
@@ -45,15 +40,6 @@ class _Details(NamedTuple):
     settings: dict[str, Any]
     averaged: _Tensors
     not_averaged: _Tensors
-
-
-class _Summary(NamedTuple):
-    """What every initial member sends first."""
-
-    details: str  # the digest of its `_Details` without the batch size
-    batch_size: int
-    weights: str | None  # the digest of its weights; None if it has a checkpoint
-    target: str | None  # the digest of the weights that an earlier attempt has begun to send
 
 
 def wait_initial_sync(
@@ -77,65 +63,33 @@ def wait_initial_sync(
     """
     others = _named_not_averaged(model, layout)
     not_averaged = [describe_tensor(name, tensor) for name, tensor in others.items()]
-    shared = [settings, layout.describe(), not_averaged]
-    details = zlib.compress(_encode([batch_size, *shared]))
-    pieces = Pieces(unique_state(model, layout.local).values())
-    target = None  # outlives a failed attempt
-
-    def wait_compared() -> dict[int, int]:
-        return compare_details(group, group.wait_exchange("settings", details, timeout_s))
+    details = zlib.compress(_encode([batch_size, settings, layout.describe(), not_averaged]))
+    tensors = unique_state(model, layout.local).values()
+    sources = []  # of all attempts to send the weights
 
     def synchronize() -> dict[int, int]:
-        nonlocal target, has_checkpoint
+        nonlocal has_checkpoint
+        batch_sizes = compare_details(group, group.wait_exchange("settings", details, timeout_s))
         # Each attempt checks this, because the others may have begun training after a failed one.
         if group.is_joining:
-            batch_sizes = wait_compared()
             wait_frozen_weights(group, sent_to_joining_ranks(model, layout), timeout_s)
             return batch_sizes
-
-        group.rendezvous.share_startup_value("settings", details)  # for ranks that join later
+        # This outlives the attempt, so that the run does not start anew if the owner is lost.
+        has_checkpoint = any(group.wait_gather("start", has_checkpoint, timeout_s, schema=bool))
         if has_checkpoint:
-            weights = None
-        elif group.world_size > 1:
-            weights = pieces.summary
-        else:
-            weights = ""  # hashing the model takes time, and there is nothing to compare it with
-        own_summary = _Summary(digest(_encode(shared)).hex(), batch_size, weights, target)
-        rows = group.wait_gather("start", own_summary, timeout_s, schema=_SummaryRow)
-        summaries = [_Summary(*row) for row in rows]
-        if len({summary.details for summary in summaries}) > 1:
-            wait_compared()  # raises an error that names the difference
-
-        all_weights = [summary.weights for summary in summaries]
-        if None in all_weights:
-            has_checkpoint = True  # a further attempt must not start anew if its owner is lost
             wait_checkpoint()
-        else:
-            source = _choose_source(group, summaries)
-            if len(set(all_weights)) > 1:
-                target = all_weights[source]
-                wait_copied(group, pieces, group.members[source], "the initial weights", timeout_s)
-        batch_sizes = [summary.batch_size for summary in summaries]
-        return dict(zip(group.members, batch_sizes, strict=True))
+            return batch_sizes
+        sources.append(group.members[0])
+        wait_broadcast(group, tensors, timeout_s, what="the initial weights")
+        if len(set(sources)) > 1:
+            logging.getLogger("lasgd").warning(
+                f"rank {group.rank}: rank {sources[0]} was lost while it sent the initial weights. "
+                f"The run starts from the part that rank {sources[-1]} has received, and its own "
+                "values for the rest. Start it again if only the lost rank had loaded weights"
+            )
+        return batch_sizes
 
     return group.wait_retrying(synchronize, timeout_s)
-
-
-def _choose_source(group: RankGroup, summaries: Sequence[_Summary]) -> int:
-    """Returns the index of the member whose weights the run starts from."""
-    # After an interrupted transfer, the lowest rank may hold a mixture of two models. A rank that
-    # has the complete weights of that transfer therefore takes precedence.
-    targets = [summary.target for summary in summaries]
-    for index, summary in enumerate(summaries):
-        if summary.weights in targets:
-            return index
-    if any(targets):
-        logging.getLogger("lasgd").warning(
-            f"rank {group.rank}: the only rank with the initial weights was lost while sending "
-            f"them. The run starts from the part that rank {group.members[0]} has received, and "
-            "its own values for the rest"
-        )
-    return 0
 
 
 def compare_details(group: RankGroup, payloads: Sequence[bytes]) -> dict[int, int]:

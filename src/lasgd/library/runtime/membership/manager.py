@@ -10,7 +10,7 @@ Members change only between two rounds. One change goes through these steps on e
 4. Each passes the same reports to `plan_transition`, and so chooses the same source: the rank whose
    model holds the most training.
 5. Ranks that have missed rounds receive the source's run state. They take part in the next rounds
-   with weight 0, until they have received the mean of every fragment.
+   with weight 0, until they have received the mean of every fragment. Those rounds are in fp32.
 
 If another rank is lost meanwhile, the others return to step 2. All of this runs on the communicator
 thread, so training continues. In a static run, step 1 raises PeerError instead.
@@ -23,15 +23,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from itertools import compress
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
 import torch
-from msgspec import Meta
 
 from lasgd.library.common.errors import MalformedMessageError, PeerError
 from lasgd.library.common.protocol import (
-    MAX_JSON_BYTES,
-    Amount,
     Count,
     decode,
     decode_all,
@@ -44,7 +41,6 @@ from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult
 from lasgd.library.core.communication_controller import FragmentCount
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.membership_transition import (
-    MAX_STEPS_ALONE,
     MembershipTransition,
     MemberSyncState,
     plan_transition,
@@ -57,8 +53,6 @@ from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.run_state_schema import RunStateDict, check_run_state
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
-from lasgd.library.runtime.membership.forwarding import wait_scattered
-from lasgd.library.runtime.membership.mean_transfer import MeanTransfer
 
 EXCHANGE_TIMEOUT_S = 10.0
 """The timeout of the small collectives between rounds, in an elastic run."""
@@ -72,9 +66,7 @@ class MemberReport(NamedTuple):
 
     status: MemberSyncState  # what `plan_transition` decides on
     position: tuple[FragmentCount, Count]  # its `FragmentCycle.position`
-    run_state_bytes: Annotated[int, Meta(ge=1, le=MAX_JSON_BYTES)]  # the size of its run state
     final_offset: Count  # the number of elements of the final average that it has
-    bytes_per_s: Amount  # the rate of its fastest link
     added: list[str]  # the unfrozen parameters that it averages, as in `FlatLayout.added`
     lacks_mean: bool  # whether its latest mean may differ from that of the others
 
@@ -91,7 +83,6 @@ class MembershipManager:
         replica: Replica,
         run_state: SharedRunState,
         timeout_s: float,
-        mean_transfer: MeanTransfer | None = None,
         *,
         on_members: Callable[[Sequence[int]], None] = lambda members: None,
         on_layout: Callable[[FlatLayout], None] = lambda layout: None,
@@ -104,7 +95,6 @@ class MembershipManager:
             replica: This rank's model.
             run_state: The progress and schedule that all ranks share.
             timeout_s: The timeout for agreeing on unfrozen parameters.
-            mean_transfer: Keeps rounds compressed while a rank catches up. None in an fp32 run.
             on_members: Called with the new members after each change, before the next round.
             on_layout: Called with the new layout after the averaged parameters have changed.
             find_unfrozen: Returns the parameters that this rank wants to add to the layout.
@@ -114,7 +104,6 @@ class MembershipManager:
         self._replica = replica
         self._run_state = run_state
         self._timeout_s = timeout_s
-        self._mean_transfer = mean_transfer
         self._on_members = on_members
         self._on_layout = on_layout
         self._find_unfrozen = find_unfrozen
@@ -177,13 +166,10 @@ class MembershipManager:
         self._departure.count_round(request.sent, mean)
         self._generation = self._rendezvous.generation
 
-        # A returning rank still trains alone until the latest mean has been transferred to it.
+        # A returning rank still trains alone if no other rank has contributed to the round.
         is_alone = replica.health is Health.RETURNING and mean.values is None
         if not is_alone:
             self._steps_at_round = replica.counters.local_steps
-        elif replica.counters.local_steps - self._steps_at_round > MAX_STEPS_ALONE:
-            # Its progress has become too stale to add to the mean, so it gives that up.
-            replica.cycle.rejoin(replica.cycle.position, Health.JOINING)
 
     def wait_between_rounds(self) -> None:
         """Applies a membership change if one is due, which may be this rank's own departure.
@@ -236,8 +222,7 @@ class MembershipManager:
         run_state = self._run_state
 
         # All communication comes first, so a failure leaves the replica and run state unchanged.
-        own_state = encode(run_state.state_dict())
-        own_report = _encode_report(self._own_report(final_offset, len(own_state)))
+        own_report = _encode_report(self._own_report(final_offset))
         payloads = group.wait_exchange("member status", own_report, EXCHANGE_TIMEOUT_S)
         reports = decode_reports(payloads, group.members)
 
@@ -245,7 +230,7 @@ class MembershipManager:
         if transition is None:
             raise PeerError(MODEL_LOST_MESSAGE)
         source = reports[group.members.index(transition.source)]
-        source_state = self._wait_run_state(source, transition, own_state)
+        source_state = self._wait_run_state(transition)
         self._follow_source(source, transition, source_state)
 
         # The change may have interrupted the final average, of which members have different parts.
@@ -255,15 +240,12 @@ class MembershipManager:
         self._final_rounds.set_offsets(final_offsets)
 
         # Ranks that have added parameters or written to them may have no common mean yet.
-        has_new_mean = any(report.added or report.lacks_mean for report in reports)
+        has_new_mean = any(report.lacks_mean or report.added != source.added for report in reports)
         some_lack_mean = transition.some_lack_mean or has_new_mean
         run_state.set_members(group.members, some_lack_mean, group.is_local)
-        if self._mean_transfer is not None:
-            senders, receivers = _plan_mean_transfer(reports, source, transition)
-            self._mean_transfer.begin(senders, receivers)
         self._on_members(group.members)
 
-    def _own_report(self, final_offset: int, run_state_bytes: int) -> MemberReport:
+    def _own_report(self, final_offset: int) -> MemberReport:
         replica = self._replica
         run_state = self._run_state
         health = replica.health
@@ -282,33 +264,27 @@ class MembershipManager:
             samples=self._samples_in_mean,
             samples_alone=steps_alone * replica.counters.batch_size,
         )
-        rates = [link.bytes_per_s for link in self._group.links().values()]
         return MemberReport(
             status=status,
             position=replica.cycle.position,
-            run_state_bytes=run_state_bytes,
             final_offset=final_offset,
-            bytes_per_s=max(rates, default=0.0),
             added=replica.layout.added,
             lacks_mean=replica.store.lacks_mean,
         )
 
-    def _wait_run_state(
-        self, source: MemberReport, transition: MembershipTransition, own_state: bytes
-    ) -> RunStateDict | None:
+    def _wait_run_state(self, transition: MembershipTransition) -> RunStateDict | None:
         """Returns the source's run state if this rank has missed rounds. Collective."""
         group = self._group
         if not transition.rejoining:
             return None
+        own_state = b""
         if group.rank == transition.source:
-            data = torch.frombuffer(bytearray(own_state), dtype=torch.uint8)
-        else:
-            data = torch.empty(source.run_state_bytes, dtype=torch.uint8, device="cpu")
-        receivers = sorted(transition.rejoining)
-        wait_scattered(group, data, transition.source, receivers, EXCHANGE_TIMEOUT_S)
-        if group.rank not in receivers:
+            own_state = encode(self._run_state.state_dict())
+        states = group.wait_exchange("run state", own_state, EXCHANGE_TIMEOUT_S)
+        if group.rank not in transition.rejoining:
             return None
-        return decode_run_state(data.numpy().tobytes(), f"rank {transition.source}")
+        state = states[group.members.index(transition.source)]
+        return decode_run_state(state, f"rank {transition.source}")
 
     def _follow_source(
         self, source: MemberReport, transition: MembershipTransition, state: RunStateDict | None
@@ -364,9 +340,6 @@ class MembershipManager:
             return  # the membership change that follows gives all members the same layout
 
         added = sorted([*layout.added, *compress(layout.frozen, votes.tolist())])
-        if self._mean_transfer is not None:
-            # No rank has a mean of the new parameters to send, so rounds have to use fp32.
-            self._mean_transfer.begin(senders=[], receivers={})
         self._extend(added)
         self._run_state.membership.finish_extension()
 
@@ -386,26 +359,6 @@ class MembershipManager:
         # confirmation may repeat it without the others, and be the lowest member too.
         if self._group.rank == self._run_state.members[0]:
             self._rendezvous.claim_leadership()
-
-
-def _plan_mean_transfer(
-    reports: Sequence[MemberReport], source: MemberReport, transition: MembershipTransition
-) -> tuple[list[int], dict[int, int]]:
-    """Returns who can send the latest mean and who lacks it, for `MeanTransfer.begin`."""
-    receivers = {}
-    candidates = []
-    for report in reports:
-        rank = report.status.rank
-        if transition.health.get(rank, Health.HEALTHY).is_joining:
-            receivers[rank] = report.status.round
-        else:
-            candidates.append(report)
-
-    # Just after an extension, the candidates have no common mean. Rounds in fp32 then create one.
-    if any(report.lacks_mean or report.added != source.added for report in candidates):
-        return [], receivers
-    candidates.sort(key=lambda report: -report.bytes_per_s)  # the fastest link first
-    return [report.status.rank for report in candidates], receivers
 
 
 def _encode_report(report: MemberReport) -> bytes:

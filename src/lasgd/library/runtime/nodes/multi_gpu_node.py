@@ -13,13 +13,11 @@ from torch import nn
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Rank, decode_all, encode
-from lasgd.library.communication.network.store import PrefixStore
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.torchrun import wait_rendezvous, wait_transport
-from lasgd.library.communication.transport.base import TransportOptions
+from lasgd.library.communication.rendezvous.torchrun import wait_peers
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
-from lasgd.library.system.cpu_cores import ranks_sharing_cores, usable_cores
 
 Nodes = tuple[tuple[int, ...], ...]
 """The ranks of every node in torch's default process group, which in an elastic run spans only one
@@ -41,28 +39,26 @@ class MultiGpuNode:
         """Connects the ranks of the node. Collective over torch's default process group."""
         self.module = module
         """The model without its DDP wrapper."""
-        self.nodes = _wait_nodes(process_group, timeout_s)
+        self._world = wait_peers(timeout_s)
+        self.nodes = _wait_nodes(self._world, process_group, timeout_s)
         self.ranks = next(ranks for ranks in self.nodes if dist.get_rank() in ranks)
         self.local_rank = self.ranks.index(dist.get_rank())
         self.rank = dist.get_rank()
         """The rank of this process in the run."""
-        _, _, self._store, hosts_store, self._relay = wait_rendezvous(timeout_s)
-        store = PrefixStore(f"node/{self.ranks[0]}", self._store)
-        options = TransportOptions(hosts_store)
-        self.transport = GlooTransport(store, self.local_rank, len(self.ranks), timeout_s, options)
+        self.transport = GlooTransport(self._world.subgroup(self.ranks, "node"), timeout_s)
         self._message_bytes = LENGTH_BYTES
 
     def wait_static_group(self, config: AveragingConfig) -> RankGroup:
         """Returns the group of the leaders of all nodes of a static run."""
-        store = PrefixStore("leaders", self._store)
-        cores = max(1, usable_cores() // ranks_sharing_cores())
-        options = TransportOptions(cores=cores, relay=self._relay)
         members = [ranks[0] for ranks in self.nodes]
-        index = self.nodes.index(self.ranks)
-        transport = config.transport_factory(
-            store, index, len(members), config.start_timeout_s, options
-        )
+        peers = self._world.subgroup(members, "leaders")
+        transport = config.transport_factory(peers, config.start_timeout_s)
         return RankGroup.from_transport(transport, members)
+
+    def close(self, reason: str | None) -> None:
+        """Disconnects from all other ranks, whose errors quote `reason`."""
+        self.transport.leave(reason)
+        self._world.leave(reason)
 
     def wait_ranks_assigned(
         self, config: AveragingConfig, assign: Callable[[list[int]], list[int] | None]
@@ -127,17 +123,13 @@ class MultiGpuNode:
             self._message_bytes = min(2 * size, MAX_MESSAGE_BYTES)
 
 
-def _wait_nodes(process_group: dist.ProcessGroup, timeout_s: float) -> Nodes:
+def _wait_nodes(world: Peers, process_group: dist.ProcessGroup, timeout_s: float) -> Nodes:
     """Returns the ranks of every node, given that of this rank. Collective over all ranks.
 
-    The ranks are exchanged as integers through the authenticated store. The default process group
+    The ranks are exchanged as integers as authenticated messages. The default process group
     is not authenticated, and using it could start NCCL between hosts.
     """
     own_ranks = dist.get_process_group_ranks(process_group)
-    world = wait_transport(timeout_s)
-    try:
-        payloads = world.wait_exchange("node ranks", encode(own_ranks), timeout_s)
-    finally:
-        world.leave()
+    payloads = world.wait_exchange("node ranks", encode(own_ranks), timeout_s)
     nodes = decode_all(payloads, range(world.world_size), "node ranks", schema=list[Rank])
     return tuple(sorted({tuple(sorted(ranks)) for ranks in nodes}))

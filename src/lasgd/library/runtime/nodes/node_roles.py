@@ -12,7 +12,7 @@ from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.common.devices import CPU
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.torchrun import single_rank_rendezvous
+from lasgd.library.communication.rendezvous.torchrun import single_rank
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.runtime.data.shared_data import BatchSplit
@@ -90,7 +90,7 @@ class NodeRank(Role):
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects from the other ranks of the node, whose errors quote `reason`."""
-        self.node.transport.leave(reason)
+        self.node.close(reason)
 
 
 class NodeLeader(NodeRank):
@@ -132,8 +132,7 @@ class NodeFollower(NodeRank):
     def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
         """Returns a group without connections that shows the leader's rank and members."""
         leader, *_ = self.node.wait_ranks_assigned(config, lambda proposed: None)
-        store = single_rank_rendezvous().store
-        unconnected = GlooTransport(store, 0, 1, config.start_timeout_s)
+        unconnected = GlooTransport(single_rank(), config.start_timeout_s)
         group = RankGroup.from_transport(unconnected, [leader])
         group.is_elastic = self._is_elastic
         self.wait_members(group)
