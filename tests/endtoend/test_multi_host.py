@@ -60,7 +60,7 @@ def test_the_guides_command_trains_on_two_hosts_whose_own_names_mean_loopback(tm
         assert codes == [0, 0], output(both)
         assert finished(out).world_size == 2
         for host in both.hosts:
-            assert f"at {host.address} (link0)" in output(both)
+            assert f"Gloo, not encrypted, at {host.address}." in output(both)
 
 
 def test_hosts_without_a_common_disk_resume_each_from_its_own(tmp_path):

@@ -125,7 +125,7 @@ def test_all_ranks_resume_from_the_newest_checkpoint_on_any_machines(tmp_path, a
 def test_ranks_that_share_a_folder_write_one_file_and_receive_none(tmp_path, monkeypatch):
     raise_any(launch([tmp_path] * 2, stop_at=100))
     assert len(files(tmp_path)) == 1
-    monkeypatch.setattr(transfer, "wait_copied", None)
+    monkeypatch.setattr(transfer, "wait_broadcast", None)
     assert all(result.start_samples for result in raise_any(launch([tmp_path] * 3)))
 
 

@@ -175,7 +175,7 @@ def membership_requests() -> Process:
                 membership.tick(now_s)
                 registry.tick(now_s)
         membership.tick(now_s)
-        assert_printable(registry.status.failure)
+        assert_printable(registry.status.summary)
 
     yield process
 

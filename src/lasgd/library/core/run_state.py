@@ -291,7 +291,6 @@ class SharedRunState:
         if self.writes.has_leader_written:
             # Rounds in fp32 carry the leader's weights to the others.
             membership.some_lack_mean = True
-            self.round_format.plan_mean_transfer(has_senders=False, has_ended=False)
         # Ranks that are recovering, lack the latest mean or have written need ordinary rounds.
         is_busy = membership.unhealthy or membership.some_lack_mean
         is_compressed = self.round_format.controller.codec is not None

@@ -124,7 +124,7 @@ def test_successive_status_headers_arrive_bit_for_bit():
     "names, hosts, in_cluster, is_reachable, expected",
     [
         (("auto", "auto"), "aa", (False, False), True, "Gloo, not encrypted, on loopback"),
-        (("auto", "auto"), "ab", (True, True), True, "Gloo, not encrypted. Outside"),
+        (("auto", "auto"), "ab", (True, True), True, "Gloo, not encrypted, at 127.0.0.1"),
         (("auto", "auto"), "ab", (True, False), True, "ZeroMQ, encrypted"),
         (("auto", "auto"), "ab", (True, True), False, "ZeroMQ, encrypted"),
         (("gloo", "gloo"), "ab", (False, False), False, "ZeroMQ, encrypted and authenticated, be"),

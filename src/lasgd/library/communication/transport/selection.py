@@ -82,7 +82,10 @@ class TransportSelector:
         if uses_gloo and peers.is_local:
             text = "Gloo, not encrypted, on loopback"
         elif uses_gloo:
-            text = "Gloo, not encrypted. Outside a trusted network, set LASGD_TRANSPORT=zeromq"
+            text = (
+                f"Gloo, not encrypted, at {peers.messenger.host}. Outside a trusted network, set "
+                "LASGD_TRANSPORT=zeromq"
+            )
         else:
             text = "ZeroMQ, encrypted and authenticated"
             if self.name == "gloo":
