@@ -150,14 +150,11 @@ class TopKCodec:
         self._parts = [buffer_bytes, magnitude_bytes, entry_bytes]
         self.nbytes = sum(self._parts)
 
-    def take(self, e: Any, x: Tensor) -> Any:
+    def take(self, e: Tensor, x: Tensor) -> Tensor:
         """Returns a message with the largest entries of `e` and the buffers of `x`.
 
         The entries are subtracted from `e` in place.
         """
-        if not isinstance(e, Tensor):  # a simulation without gradients has only sizes
-            return e._replace(nbytes=self.nbytes)
-
         padding = -self._size % BLOCK
         blocks = torch.nn.functional.pad(e[: self._size], (0, padding)).view(-1, BLOCK)
         sizes, indices = blocks.abs().topk(self._k, sorted=False)  # (blocks, k)
@@ -178,14 +175,12 @@ class TopKCodec:
         e.index_add_(0, indices, values, alpha=-1.0)
         return message
 
-    def outer_step(self, theta: Any, messages: dict[int, Any], alpha: float) -> None:
+    def outer_step(self, theta: Tensor, messages: dict[int, Any], alpha: float) -> None:
         """Subtracts `alpha` times the mean of the ranks' entries from `theta`, in place.
 
         That mean is over the ranks that have sent an entry. The buffers in `theta` are set to their
         mean. Raises PeerError for a malformed message.
         """
-        if not isinstance(theta, Tensor):  # a simulation without gradients has only sizes
-            return
         # All messages are checked first, so that an error leaves `theta` unchanged.
         for rank, message in messages.items():
             if message is None or message.dtype != torch.uint8 or message.shape != (self.nbytes,):
