@@ -253,7 +253,8 @@ class RankRuntime:
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Implements `Averaging.batches`."""
-        return self._hooks.iterate(self.loop.batches(loader))
+        yield from self._hooks.iterate(self.loop.batches(loader))
+        self.workers.write_monitor.pass_done()
 
     def epochs(self, n: int) -> Iterator[int]:
         """Implements `Averaging.epochs`."""
