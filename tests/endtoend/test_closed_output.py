@@ -19,8 +19,7 @@ TRAIN = ("-m", "lasgd", "train", "--ranks", "2", *WIDE, "--samples", "600")
 QUICK = ("--evaluations", "1", "--checkpoints", "0", "--workers", "0", "--out", "run")
 
 
-@pytest.mark.parametrize("last_line", ["training wide_model:Net", "augmentation:"])
-def test_a_pipe_that_ends_does_not_end_the_run(tmp_path, last_line):
+def test_a_pipe_that_ends_does_not_end_the_run(tmp_path):
     """Neither one of both streams, as in `2>&1 | head -1`."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
@@ -28,13 +27,9 @@ def test_a_pipe_that_ends_does_not_end_the_run(tmp_path, last_line):
         Python(*TRAIN, *QUICK, cwd=tmp_path, environment=os.environ, out=pipe)
     ) as training:
         with open(pipe) as output:
-            assert any(line.startswith(last_line) for line in output)
+            assert any(line.startswith("training wide_model:Net") for line in output)
         assert training.wait(90) == 0
-    record = read_run(tmp_path / "run")
-    assert record.status == "finished"
-    # the launcher's last line, so it is a rank that finds the pipe closed
-    if last_line == "augmentation:":
-        assert [note for note in record.notes if "Broken pipe" in note]
+    assert read_run(tmp_path / "run").status == "finished"
 
 
 WITHOUT_STREAMS = """

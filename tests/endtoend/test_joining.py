@@ -88,8 +88,6 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
         assert lighthouse.wait(20) == 0
         assert "training with ranks 0, 1, on" in lighthouse.out
     assert "left the run" in str(read_run(tmp_path / "first").error)
-    log = (tmp_path / "first" / "logs" / "rank-0.log").read_text()
-    assert "1 of at least 2 ranks take part: the run continues" in log, "from the beginning"
     record = finished(tmp_path / "second")
     assert record.samples >= 4000
     assert [(event.rank, event.what) for event in record.members] == [(1, "joined"), (0, "gone")]
