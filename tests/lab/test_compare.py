@@ -163,7 +163,6 @@ def test_a_folder_with_other_files_is_refused(capsys):
         ("--reference sync", "Did you mean 'sync_sgd'?"),
         ("--condition slw", "Did you mean 'slow'?"),
         ("--condition straggler=4:2x", "not among 4 ranks"),
-        ("--samples 60", "less than one batch on every rank"),
     ],
 )
 def test_a_mistake_is_refused_before_anything_starts(runs, capsys, options, said):

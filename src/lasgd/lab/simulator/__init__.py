@@ -7,6 +7,7 @@ Read the modules in this order:
     rank_state          the state of each rank and of its coroutines
     cluster             runs the coroutines and answers their requests
     all_reduce          the values that an all-reduce returns
+    batches             the order of the simulated ranks' training batches
     recipe_run          trains the image recipe in virtual time and writes a run folder
 
 `point_to_point` and `bandwidth_sharing` model messages between pairs of ranks, and `ddp_buckets`

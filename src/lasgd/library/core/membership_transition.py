@@ -1,4 +1,4 @@
-"""Plans how ranks resynchronize after a membership change, on real and simulated ranks alike.
+"""Plans how ranks resynchronize after a membership change.
 
 The source is the rank whose model holds the most training, however many ranks have another one. A
 rank that has completed the same rounds as the source continues unchanged. Any other rank adopts the
