@@ -1,7 +1,7 @@
 """Trains a digit classifier, with evaluation after every epoch.
 
 torchrun --nproc-per-node 2 digits.py                      takes a few seconds
-torchrun --nproc-per-node 2 digits.py --run runs/digits    saves checkpoints; repeat it to resume
+torchrun --nproc-per-node 2 digits.py --out runs/digits    saves checkpoints; repeat it to resume
 """
 
 import argparse
@@ -15,7 +15,7 @@ import lasgd
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=20)
-parser.add_argument("--run", metavar="FOLDER", help="where to save and resume checkpoints")
+parser.add_argument("--out", metavar="FOLDER", help="where to save and resume checkpoints")
 args = parser.parse_args()
 
 digits = load_digits()
@@ -39,7 +39,7 @@ model = nn.Sequential(
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)
 averaging = lasgd.attach(
-    model, optimizer, samples=args.epochs * len(train_data), batch_size=32, run=args.run
+    model, optimizer, samples=args.epochs * len(train_data), batch_size=32, run=args.out
 )
 averaging.register_state(scheduler=scheduler)
 

@@ -2,7 +2,7 @@
 
 torchrun --nproc-per-node 2 imagenet.py FOLDER
     with random crops, label smoothing, warmup, cosine decay
-torchrun --nproc-per-node 2 imagenet.py FOLDER --run runs/imagenet
+torchrun --nproc-per-node 2 imagenet.py FOLDER --out runs/imagenet
     saves checkpoints; repeat it to resume
 """
 
@@ -99,7 +99,7 @@ def main():
     parser.add_argument("--size", type=int, default=224, help="image size in pixels")
     parser.add_argument("--width", type=int, default=64, help="channels of the first layer")
     parser.add_argument("--workers", type=int, default=os.cpu_count())
-    parser.add_argument("--run", metavar="FOLDER", help="where to save and resume checkpoints")
+    parser.add_argument("--out", metavar="FOLDER", help="where to save and resume checkpoints")
     args = parser.parse_args()
 
     size = (args.size, args.size)
@@ -135,7 +135,7 @@ def main():
         optimizer,
         samples=args.epochs * len(train_data),
         batch_size=args.batch_size,
-        run=args.run,
+        run=args.out,
     )
     averaging.register_state(scheduler=scheduler)
 

@@ -4,7 +4,7 @@ torchrun --nnodes 2 --nproc-per-node 8 ... sharded.py
     two nodes; set LASGD_SECRET on both
 torchrun --nproc-per-node 4 sharded.py --per-node 2
     emulates two nodes on one machine
-torchrun --nproc-per-node 4 sharded.py --per-node 2 --run runs/sharded
+torchrun --nproc-per-node 4 sharded.py --per-node 2 --out runs/sharded
     saves checkpoints; repeat it to resume, or with more --epochs to train longer
 """
 
@@ -29,7 +29,7 @@ parser.add_argument(
     default=int(os.environ["LOCAL_WORLD_SIZE"]),
     help="number of ranks per node",
 )
-parser.add_argument("--run", metavar="FOLDER", help="where to save and resume checkpoints")
+parser.add_argument("--out", metavar="FOLDER", help="where to save and resume checkpoints")
 args = parser.parse_args()
 
 device_type = "cuda" if torch.cuda.is_available() else "cpu"
@@ -61,7 +61,7 @@ fully_shard(model, mesh=node_mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 
 samples = args.epochs * len(train_data)
-averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=16, run=args.run)
+averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=16, run=args.out)
 
 for epoch in averaging.epochs(args.epochs):
     for x, y in averaging.batches(loader):

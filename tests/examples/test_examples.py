@@ -86,7 +86,7 @@ def images(tmp_path):
 @pytest.mark.processes
 @pytest.mark.smoke
 def test_digits_end_with_one_model_and_resume_for_more_epochs(tmp_path):
-    digits = (*TORCHRUN, KEEP_MODEL, str(EXAMPLES / "digits.py"), "--run", "run")
+    digits = (*TORCHRUN, KEEP_MODEL, str(EXAMPLES / "digits.py"), "--out", "run")
     assert "epoch 1: " in run_script(*digits, "--epochs", "1", cwd=tmp_path)
     output = run_script(*digits, "--epochs", "2", cwd=tmp_path)
     assert "epoch 1: " not in output and "epoch 2: " in output
@@ -105,7 +105,7 @@ def test_the_gpt_ends_with_one_model(tmp_path):
 @pytest.mark.processes
 def test_images_end_with_one_model(tmp_path, images):
     script = str(EXAMPLES / "imagenet.py")
-    output = run_script(*TORCHRUN, script, *images, "--epochs", "2", "--run", "run", cwd=tmp_path)
+    output = run_script(*TORCHRUN, script, *images, "--epochs", "2", "--out", "run", cwd=tmp_path)
     assert output.count("epoch 2: ") == 2
     assert read_run(tmp_path / "run").replicas_identical
 
@@ -133,7 +133,7 @@ def test_two_nodes_end_with_one_model(tmp_path):
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_sharded_model_is_saved_and_resumed(tmp_path):
-    four = (*TORCHRUN[:-1], "4", str(EXAMPLES / "sharded.py"), "--per-node", "2", "--run", "run")
+    four = (*TORCHRUN[:-1], "4", str(EXAMPLES / "sharded.py"), "--per-node", "2", "--out", "run")
     assert "epoch 1 is done" in run_script(*four, "--epochs", "1", cwd=tmp_path)
     output = run_script(*four, "--epochs", "2", cwd=tmp_path)
     assert "epoch 1 is done" not in output and "epoch 2 is done" in output

@@ -141,6 +141,10 @@ class CheckpointSaver(RuntimeComponent):
         if not runtime.role.is_member:
             return
         samples, position = runtime.loop.position()
+        if runtime.algorithm.averages_gradients:
+            # The ranks report a step with the next one, but the model has their gradients already.
+            reported = self._progress.membership.samples_by_rank.get(runtime.rank, 0)
+            samples += (runtime.counters.samples - reported) * self._progress.world_size
         contents = Contents(
             samples=samples,
             elapsed_s=self._progress.elapsed_s,

@@ -443,7 +443,8 @@ def test_loading_initial_weights_after_attach_does_not_roll_back_a_run_in_progre
         nn.init.constant_(rank.model.weight, 1.0)
 
     model, warnings = train(started=load, faults=[fault], saves=True, wire="fp32")
-    assert model.weight.mean() == pytest.approx(model.other.mean().item(), abs=0.02)
+    expected, _ = train(faults=[fault], saves=True, wire="fp32")
+    assert torch.equal(model.weight, expected.weight)
     assert any("has overwritten 'weight'" in warning for warning in warnings)
 
 

@@ -185,6 +185,7 @@ def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sa
     first.wait_succeeded()
     first.assert_synchronous()
 
+    (tmp_path / "a" / "preempt").unlink()
     second = new_run(members=1, samples=epochs * SIZE)("a", kind, 3)
     second.wait_succeeded()
     second.assert_synchronous()
