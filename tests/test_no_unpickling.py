@@ -26,8 +26,6 @@ def is_unsafe(node: ast.AST) -> bool:
     match node:
         case ast.keyword(arg=name, value=value) if name in SAFE_VALUES:
             return ast.unparse(value) != SAFE_VALUES[name]
-        case ast.ImportFrom(module="pickle", names=[ast.alias(name="UnpicklingError")]):
-            return False
         case ast.Attribute(attr=name) | ast.alias(name=name) | ast.ImportFrom(module=str(name)):
             return bool(BANNED_NAME.fullmatch(name))
     return False

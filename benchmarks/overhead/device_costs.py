@@ -235,11 +235,10 @@ def create_scenarios(is_quick: bool) -> dict[str, Scenario]:
         "short memory, one fragment": Scenario(fragments=1, size="8M", is_short=True),
         "short memory, bfloat16": Scenario(dtype="bfloat16", size="8M", is_short=True),
         "checkpoint": Scenario("sparse", saves=True),
-        "checkpoint with buffers": Scenario(size="8M", saves=True),
     }
     if not is_quick:
         return scenarios
-    names = ["int8, boost", "short memory", "checkpoint with buffers"]
+    names = ["int8, boost", "short memory", "checkpoint"]
     return {name: replace(scenarios[name], size="tiny") for name in names}
 
 

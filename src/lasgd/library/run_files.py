@@ -29,7 +29,7 @@ class RunFiles:
     """The outputs of a run without a folder, which only logs to its trackers."""
 
     kind: bool | Literal["checkpoints"] = False
-    """What is written. It must be equal on all ranks, because saving is collective."""
+    """What is written. It must be equal on all ranks, because resuming is collective."""
     is_recorded = False
     saves_checkpoints = False
 

@@ -114,7 +114,7 @@ def test_a_layer_that_ranks_unfreeze_at_different_steps_is_averaged_from_then_on
     if wire == "int8":
         assert averagings[0].runtime.run_state.wire == "int8"
         assert torch.equal(
-            *(averaging.runtime.workers.averager.reference for averaging in averagings)
+            *(averaging.runtime.replica.latest_mean.values for averaging in averagings)
         )
 
 
@@ -152,7 +152,7 @@ def test_a_rank_joins_and_another_is_lost_after_unfreezing():
             ):
                 averaging.stop(final_average=True)
         averaging.finish()
-        return averaging.runtime.workers.averager.reference
+        return averaging.runtime.replica.latest_mean.values
 
     with StoreServer("127.0.0.1", 0, secret, [MembershipService(2, is_new=True)]) as server:
         means = raise_any(wait_all([lambda r=r: rank(r, server.address) for r in range(3)]))

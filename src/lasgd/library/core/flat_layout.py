@@ -15,7 +15,6 @@ from __future__ import annotations
 import copy
 import hashlib
 import itertools
-import json
 import math
 from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -413,10 +412,6 @@ class FlatLayout:
         It must be equal on all ranks.
         """
         return [(slot.name, list(slot.shape), common_dtype_name(slot.dtype)) for slot in self.slots]
-
-    def digest(self) -> str:
-        """Returns the SHA-256 of the names, shapes and dtypes of the averaged tensors."""
-        return hashlib.sha256(json.dumps(self.describe()).encode()).hexdigest()
 
     def content_digest(self) -> str:
         """Returns the SHA-256 of the averaged tensors, each in its dtype and logical order."""

@@ -10,5 +10,5 @@ Start with records.py, which lists the files.
     lock.py         keeps two runs out of one folder
     status.py       tells whether the run in a folder is in progress, has ended or has crashed
     extension.py    reopens a finished run for more training
-    file_utils.py   atomic and background writes
+    file_utils.py   atomic writes
 """

@@ -93,11 +93,6 @@ class Averager:
         """Raises MalformedMessageError. Call it before the round changes the latest mean."""
         check_header(header.numpy(), self._group.members)
 
-    @property
-    def reference(self) -> Tensor | None:
-        """The flat mean against which differences are encoded, or None without compression."""
-        return None
-
     def follow_replica(self) -> None:
         """Continues with the replica's latest mean, which has a new layout."""
 
@@ -326,11 +321,6 @@ class CompressingAverager(Averager):
         return AllReduceResult(latest, header), arrived_s
 
     # Changes of the layout or the members
-
-    @property
-    def reference(self) -> Tensor:
-        """The flat mean against which differences are encoded."""
-        return self._all_reduce.latest
 
     def follow_replica(self) -> None:
         """Continues with the replica's latest mean, which has a new layout.
