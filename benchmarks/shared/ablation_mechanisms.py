@@ -148,7 +148,7 @@ MECHANISMS = {
         [f"{CONTROLLER}.CommunicationController._choose_dense_fragments"],
     ),
     "int8": Mechanism(
-        {f"{CONTROLLER}.QUANTIZE_STEPS": math.inf},
+        {f"{CONTROLLER}._INT8_LIMITS": dict.fromkeys(["fp32", "int8"], (math.inf, 0.0))},
         ["transformer | 4 ranks, D = 25", "convnet | 4 ranks, D = 25"],
         [f"{CORE}codec_implementations.Int8Codec"],
     ),

@@ -68,7 +68,7 @@ class Link:
     ("latency", "transfer", "wire"),
     [
         (0.05, 0.3, "fp32"),
-        (0.1, 3, "fp32"),
+        (0.1, 1.5, "fp32"),
         (3, 1, "fp32"),
         (0.1, 10, "int8"),
         (3, 40, "int8"),
@@ -93,15 +93,14 @@ def test_on_a_slow_link_no_round_is_long_and_the_link_stays_busy(transfer):
 @pytest.mark.parametrize(
     ("elements", "min_fragments", "transfer", "fragments"),
     [
-        (10**6, 1, 45, 1),
-        (10**6, 4, 45, 4),
-        (10**8, 1, 45, 4),
+        (10**6, 4, 0.1, 4),
+        (10**6, 1, 45, 4),
         (10**6, 1, 2000, 4),
         (10**6, 1, 0.1, 1),
         (10**8, 1, 0.1, 2),
     ],
 )
-def test_only_a_small_model_without_outer_momentum_is_sent_whole_and_only_if_the_link_has_room(
+def test_only_a_small_model_without_outer_momentum_is_sent_whole_and_only_on_a_fast_link(
     elements, min_fragments, transfer, fragments
 ):
     link = Link(elements, min_fragments=min_fragments, noise=0.0)
@@ -173,10 +172,20 @@ def test_a_given_format_is_kept(wire):
     assert set(link.wires) == {wire}
 
 
+@pytest.mark.parametrize(("transfer", "wire"), [(0.3, "fp32"), (10, "int8"), (400, "sparse")])
+def test_a_membership_change_keeps_the_format_and_the_length_of_rounds(transfer, wire):
+    link = Link()
+    before = statistics.median(link.run(0.2, transfer, 150)[100:])
+    link.controller.forget_rounds()
+    assert statistics.median(link.run(0.2, transfer, 50)) == pytest.approx(before, rel=0.5)
+    assert link.share(wire, 50) == 1
+
+
 def test_a_joining_rank_takes_the_same_decisions():
     link, copy = Link(), CommunicationController("auto", "auto", 4, 10**7, 4)
     link.run(0.3, 400, 21)
     copy.load_state_dict(json.loads(json.dumps(link.controller.state_dict())))
+    link.controller.forget_rounds()
     for steps in [1.0, 9.0, 9.0, 9.0, 0.1, 0.2] * 20:
         for each in (link.controller, copy):
             each.record(each.size_ratio(each.codec), each.fragments, steps)

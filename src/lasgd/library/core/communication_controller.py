@@ -8,9 +8,9 @@ where a is due to latency, headers and encoding, and b is the time in which the 
 model. Two durations at different loads give a, and after that each duration gives b. All ranks feed
 the controller the same measurements, so they all choose the same.
 
-    b below 5 steps, or below 0.67 a F  fp32
-    b up to 32 max(1, a)                int8
-    above                               sparse, with the sparsity at which the payload takes p steps
+    b below 2 to 5 steps, or below a F / 2  fp32
+    b up to 32 max(1, a)                    int8
+    above                                   sparse, so that the payload takes p steps
 
 Dense formats use the fragment count F that minimizes staleness. With a format that needs b' for the
 model, an element is averaged every F t steps and its mean arrives t steps late. Its average age
@@ -31,7 +31,7 @@ from typing import Annotated, Any, Literal, TypedDict
 
 from msgspec import Meta
 
-from lasgd.library.common.protocol import Amount, Count
+from lasgd.library.common.protocol import Amount
 from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, WireFormat, find_codec
 
 MAX_FRAGMENTS = 20
@@ -48,14 +48,9 @@ most memory."""
 QUANTIZE_STEPS = 5.0
 """The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no
 measurable benefit."""
-_INT8_LIMITS = {
-    "fp32": (QUANTIZE_STEPS, 0.67),
-    # Lower limits for keeping int8 than for choosing it provide hysteresis.
-    "int8": (2.0, 0.4),
-    # A trial uses fp32 if an int8 payload is too short to be measured beside the latency.
-    "trial": (QUANTIZE_STEPS, 2.0),
-}
-"""The a + b and the b / (a F) from which int8 is used, by previous decision."""
+_INT8_LIMITS = {"fp32": (QUANTIZE_STEPS, 0.67), "int8": (2.0, 0.4)}
+"""The a + b and the b / (a F) from which int8 is used, by current format. The lower limits for
+keeping it provide hysteresis."""
 SPARSE_STEPS = 32.0
 DENSE_STEPS = 20.0
 """The b / max(1, a) from which the sparse format is used, and below which it is given up."""
@@ -83,23 +78,17 @@ MAX_FIRST_LOAD = 2**-12
 needs thousands of steps for the model."""
 MIN_MEASURED_STEPS = 0.25
 """A sparse payload that takes less than this does not measure the link's rate."""
-MIN_TRIAL_INTERVAL = 64
-MAX_TRIAL_INTERVAL = 4096
-"""The rounds between two trials of a denser format. Between wire formats it doubles with each
-trial."""
-UNCERTAIN_LATENCIES = 100.0
-"""Below this b / a, the densest sparse payload takes less than half the latency, so only a trial
-can measure b."""
+MAX_STEADY_ROUNDS = 64
+"""Only a change of the load measures the latency again, so the sparsity changes after this many
+rounds at the latest."""
 FAILED_TRIAL_STEPS = 5.0
-"""One round of this many times max(1, a) steps suffices to end a trial."""
+"""One round of this many times max(1, a) steps shows that a denser format has failed."""
 
 MIN_ROUNDS = 3
 RECENT_ROUNDS = 9
 """An estimate needs MIN_ROUNDS rounds of one load, and uses RECENT_ROUNDS or two cycles of them."""
 MIN_LOAD_RATIO = 1.5
 """The factor by which the load must change before latency can be distinguished from noise."""
-RELIABLE_LOAD_RATIO = 2.0
-"""Loads that differ by less amplify the noise, so the new latency is averaged with the old."""
 MAX_LATENCY_RATIO = 2.0
 """A larger change in the duration of rounds is attributed to bandwidth. The change of load shows if
 that is wrong."""
@@ -112,52 +101,15 @@ FragmentCount = Annotated[int, Meta(ge=1, le=FRAGMENT_LIMIT)]
 IndexBits = Annotated[int, Meta(ge=MIN_INDEX_BITS, le=MAX_INDEX_BITS)]
 
 
-class _TimesState(TypedDict):
-    latency: Amount
-    transfer: Amount
-    load: Amount
-    rounds: Count
-    fit: Annotated[list[Amount], Meta(max_length=2)]
-    _recent: Annotated[list[Amount], Meta(max_length=2 * FRAGMENT_LIMIT)]
-    _earlier: Annotated[list[Amount], Meta(max_length=3)]
-
-
 class ControllerState(TypedDict):
-    """What a controller has measured and chosen.
-
-    It leaves out the settings, which every rank has from its script.
-    """
+    """What a joining rank needs of a controller. Its script supplies the settings."""
 
     wire: WireFormat
     index_bits: IndexBits
     fragments: FragmentCount
     is_probing: bool
-    burst_bytes: Amount
-    _trial_interval: Annotated[int, Meta(ge=1, le=MAX_TRIAL_INTERVAL)]
-    _rounds_to_trial: int
-    _decision: Literal["fp32", "int8", "trial"]
-    times: _TimesState
-
-
-def find_controller_defect(state: ControllerState) -> str | None:
-    """Returns why no controller can have this `state`, or None."""
-    times = state["times"]
-    fit = times["fit"]
-    earlier = times["_earlier"]
-    if len(fit) == 1 or len(earlier) == 1:
-        return "an estimate of the round time is incomplete"
-
-    # The controller divides by each of these values.
-    divisors = [*times["_recent"], *earlier[:2]]
-    if fit:
-        divisors.append(sum(fit))
-    if times["_recent"]:
-        divisors.append(times["load"])
-    if times["latency"] or times["transfer"]:
-        divisors.append(times["latency"] + times["transfer"])
-    if min(divisors, default=1.0) < 1e-20:
-        return "a round has no duration or no load"
-    return None
+    latency: Amount
+    transfer: Amount
 
 
 def fewest_fragments(min_fragments: int, elements: int) -> int:
@@ -170,19 +122,20 @@ def fewest_fragments(min_fragments: int, elements: int) -> int:
 class RoundTimeModel:
     """Estimates the latency a and the transfer time b from the median duration of recent rounds."""
 
-    def __init__(self) -> None:
-        self.latency = 0.0
+    def __init__(self, latency: float = 0.0, transfer: float = 0.0):
+        """Begins with these estimates, but without any measured round."""
+        self.latency = latency
         """a, in local steps."""
-        self.transfer = 0.0
+        self.transfer = transfer
         """b, in local steps."""
         self.load = 0.0
         """The load of the latest round."""
         self.rounds = 0
         """The number of rounds in a row that had this load."""
-        self.fit: list[float] = []
-        """a and b when they were last measured separately; empty before that."""
+        self.fit = (latency, transfer) if latency else None
+        """a and b when they were last measured separately; None before that."""
         self._recent: list[float] = []
-        self._earlier: list[float] = []  # the previous load, its duration, and a if it was known
+        self._earlier: tuple[float, float] | None = None  # the previous load and its duration
 
     def record(self, load: float, steps: float, min_rounds: int) -> bool:
         """Adds a round that took `steps`, and returns whether there are new estimates.
@@ -196,12 +149,10 @@ class RoundTimeModel:
         self._recent = [*self._recent, steps][-window:]
 
         if self._has_link_changed():
-            if self.rounds == MIN_ROUNDS:
-                # These are the first rounds of their load, so only the estimated latency may be
-                # wrong. The previous load's duration still serves to measure it again.
-                self._earlier = self._earlier[:2]
-            else:
-                self._earlier = []
+            # In the first rounds of a load, only the estimated latency may be wrong. The previous
+            # load's duration then still serves to measure it again.
+            if self.rounds > MIN_ROUNDS:
+                self._earlier = None
             self._recent = self._recent[-MIN_ROUNDS:]
             min_rounds = MIN_ROUNDS
         if len(self._recent) < min_rounds:
@@ -209,20 +160,20 @@ class RoundTimeModel:
 
         duration = statistics.median(self._recent)
         if self._earlier and _ratio(self._earlier[0], load) >= MIN_LOAD_RATIO:
-            self._fit_two_loads(duration)
+            self._fit_two_loads(duration, *self._earlier)
         if self.rounds >= RECENT_ROUNDS:
-            self._earlier = []
+            self._earlier = None
         self._update_estimates(duration)
         return True
 
     def assume_latency(self, steps: float) -> None:
         """Takes `steps` as the latency, unless that has been measured already."""
         if not self.fit:
-            self.fit = [steps, 0.0]
+            self.fit = steps, 0.0
 
     def _begin_load(self, load: float) -> None:
         if len(self._recent) > 1:
-            self._earlier = [self.load, statistics.median(self._recent), *self.fit[:1]]
+            self._earlier = self.load, statistics.median(self._recent)
         self.load = load
         self.rounds = 0
         self._recent = []
@@ -234,15 +185,12 @@ class RoundTimeModel:
         newest = statistics.median(self._recent[-MIN_ROUNDS:])
         return _ratio(newest, expected) > CHANGED_RATIO
 
-    def _fit_two_loads(self, duration: float) -> None:
+    def _fit_two_loads(self, duration: float, earlier_load: float, earlier_duration: float) -> None:
         """Separates a from b with a line through the durations of this load and the earlier one."""
         load = self.load
-        earlier_load, earlier_duration, *earlier_latency = self._earlier
         slope = max(0.0, (duration - earlier_duration) / (load - earlier_load))
         latency = max(0.0, duration - slope * load)
-        if earlier_latency and _ratio(earlier_load, load) < RELIABLE_LOAD_RATIO:
-            latency = min(duration, (latency + earlier_latency[0]) / 2)
-        self.fit = [latency, (duration - latency) / load]
+        self.fit = latency, (duration - latency) / load
 
     def _update_estimates(self, duration: float) -> None:
         """Adjusts the fitted a and b so that they predict `duration` for the current load."""
@@ -298,10 +246,6 @@ class CommunicationController:
         self.burst_bytes = 0.0
         """The payload since the link has looked fast enough for a dense format. Rounds do not pause
         meanwhile."""
-        self._trial_interval = MIN_TRIAL_INTERVAL
-        self._rounds_to_trial = 0
-        # the previous choice between the dense formats; a key of _INT8_LIMITS
-        self._decision = "fp32"
         self.times = RoundTimeModel()
 
     @property
@@ -322,7 +266,6 @@ class CommunicationController:
     def probe(self) -> None:
         """Forgets the link, and begins with small rounds if the sparse format is allowed."""
         self.times = RoundTimeModel()
-        self._rounds_to_trial = 0
         if self._may_be_sparse:
             self.wire = "sparse"
             self.is_probing = True
@@ -330,10 +273,10 @@ class CommunicationController:
             load = min(FIRST_ROUND_BYTES / model_bytes, MAX_FIRST_LOAD)
             self.index_bits = self._nearest_bits(load)
 
-    @property
-    def is_load_steady(self) -> bool:
-        """Whether the latest measured round had the load that is chosen for the next ones."""
-        return self.times.load == self.size_ratio(self.codec) / self.fragments
+    def forget_rounds(self) -> None:
+        """Keeps only the estimates, which is all that a joining rank has received."""
+        self.times = RoundTimeModel(self.times.latency, self.times.transfer)
+        self.burst_bytes = 0.0
 
     @property
     def has_measured_transfer(self) -> bool:
@@ -341,7 +284,8 @@ class CommunicationController:
         times = self.times
         if self.wire == "sparse":
             return bool(times.fit) and times.transfer * times.load >= MIN_MEASURED_STEPS
-        return self.is_load_steady and times.rounds >= MIN_ROUNDS
+        is_current = times.load == self.size_ratio(self.codec) / self.fragments
+        return is_current and times.rounds >= MIN_ROUNDS
 
     def size_ratio(self, codec: Codec | None) -> float:
         """Returns the size of the codec's output relative to its input."""
@@ -364,7 +308,6 @@ class CommunicationController:
         was_sparse = self.wire == "sparse"
         has_chosen_format = size_ratio == self.size_ratio(self.codec)
         min_rounds = self._rounds_for_estimate(load, fragments, steps, min_steps)
-        self._rounds_to_trial -= 1
         if self.is_probing:
             # The first round is so small that its duration is all latency.
             self.times.assume_latency(steps)
@@ -402,26 +345,17 @@ class CommunicationController:
         if self.wire == "sparse":
             return self._choose_after_sparse(payload_bytes, shortest_round)
         if self._may_be_sparse and transfer > SPARSE_STEPS * shortest_round:
-            self._rounds_to_trial = self._trial_interval
             return "sparse"
 
-        is_trial_due = self._rounds_to_trial <= 0 and self.times.rounds >= MIN_TRIAL_INTERVAL
-        if self.wire == "int8" and is_trial_due:
-            self._begin_trial()
-        min_duration, min_latencies = _INT8_LIMITS[self._decision]
+        min_duration, min_latencies = _INT8_LIMITS[self.wire]
         is_slow = latency + transfer >= min_duration
         # Quantization shortens only the transfer, so it does not help if latency dominates.
         is_bandwidth_bound = transfer > min_latencies * self.fragments * latency
-        self._decision = "int8" if is_slow and is_bandwidth_bound else "fp32"
-        return self._decision
+        return "int8" if is_slow and is_bandwidth_bound else "fp32"
 
     def _choose_after_sparse(self, payload_bytes: float, shortest_round: float) -> str:
         """Returns "int8" if the link has looked fast for long enough to try it, else "sparse"."""
-        max_transfer = DENSE_STEPS * shortest_round
-        if self._rounds_to_trial <= 0:
-            # A trial is due, so a link that sparse rounds cannot measure counts as fast too.
-            max_transfer += UNCERTAIN_LATENCIES * self.times.latency
-        if self.times.min_transfer < max_transfer:
+        if self.times.min_transfer < DENSE_STEPS * shortest_round:
             self.burst_bytes += payload_bytes
         else:
             self.burst_bytes = 0.0
@@ -430,14 +364,8 @@ class CommunicationController:
         has_denser_sparse_format = self.index_bits > MIN_INDEX_BITS
         if may_be_burst or has_denser_sparse_format:
             return "sparse"
-        self._begin_trial()
-        return "int8"
-
-    def _begin_trial(self) -> None:
-        self._trial_interval = min(MAX_TRIAL_INTERVAL, 2 * self._trial_interval)
-        self._rounds_to_trial = self._trial_interval
-        self._decision = "trial"
         self.burst_bytes = 0.0
+        return "int8"
 
     def _choose_sparsity(self, min_steps: float, load: float) -> None:
         times = self.times
@@ -445,12 +373,11 @@ class CommunicationController:
         payload_steps = max(MIN_PAYLOAD_STEPS * min_steps, latency_steps)
         target_load = min(payload_steps / max(times.transfer, 1e-9), MAX_LOAD_GROWTH * load)
         if self._tunes_fragments:
-            self.fragments = self._sparse_fragments(target_load)
+            self.fragments = SPARSE_FRAGMENTS
         if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target_load <= MAX_RELATIVE_LOAD:
             self.index_bits = self._nearest_bits(target_load)
 
-        # Only a change of the load measures the latency again, so it never stays the same for long.
-        if times.rounds >= MIN_TRIAL_INTERVAL and load == self._load(self.index_bits):
+        if times.rounds >= MAX_STEADY_ROUNDS and load == self._load(self.index_bits):
             if self.index_bits > MIN_INDEX_BITS:
                 self.index_bits -= 1
             else:
@@ -459,17 +386,6 @@ class CommunicationController:
         # Probing ends once the load has settled, unless a rate limiter may be passing a burst.
         if times.rounds >= MIN_ROUNDS and not self.burst_bytes:
             self.is_probing = False
-
-    def _sparse_fragments(self, target: float) -> int:
-        """Returns the fragment count of sparse rounds for a `target` load."""
-        if self._min_fragments > 1 or self.is_probing:
-            return SPARSE_FRAGMENTS
-        # A single fragment is used if the densest sparse format of the whole model fits the target.
-        whole_load = self.size_ratio(find_codec("sparse"))
-        hysteresis = MIN_RELATIVE_LOAD if self.fragments == 1 else 1.0
-        if target >= hysteresis * whole_load:
-            return 1
-        return SPARSE_FRAGMENTS
 
     def _load(self, index_bits: int) -> float:
         return self.size_ratio(find_codec("sparse", index_bits)) / self.fragments
@@ -500,16 +416,22 @@ class CommunicationController:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state in a JSON-serializable form, for a joining rank."""
-        state = {name: getattr(self, name) for name in ControllerState.__annotations__}
-        state["times"] = {name: getattr(self.times, name) for name in _TimesState.__annotations__}
-        return state
+        return {
+            "wire": self.wire,
+            "index_bits": self.index_bits,
+            "fragments": self.fragments,
+            "is_probing": self.is_probing,
+            "latency": self.times.latency,
+            "transfer": self.times.transfer,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restores another rank's `state_dict`, which has been decoded as a `ControllerState`."""
-        for name in ControllerState.__annotations__.keys() - {"times"}:
-            setattr(self, name, state[name])
-        for name in _TimesState.__annotations__:
-            setattr(self.times, name, state["times"][name])
+        """Loads another rank's `state_dict`. All ranks must then call `forget_rounds`."""
+        self.wire = state["wire"]
+        self.index_bits = state["index_bits"]
+        self.fragments = state["fragments"]
+        self.is_probing = state["is_probing"]
+        self.times = RoundTimeModel(state["latency"], state["transfer"])
 
 
 def _ratio(a: float, b: float) -> float:

@@ -170,6 +170,7 @@ class RoundFormat:
         if self._is_local and not is_local:
             self.controller.probe()
         self._is_local = is_local
+        self.controller.forget_rounds()
         self._size_ratio = 0.0
         self._without_update = frozenset()
 

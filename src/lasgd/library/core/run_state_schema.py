@@ -7,7 +7,7 @@ from typing import Annotated, TypedDict
 from msgspec import Meta
 
 from lasgd.library.common.protocol import Amount, Count, Rank, Seconds, require
-from lasgd.library.core.communication_controller import ControllerState, find_controller_defect
+from lasgd.library.core.communication_controller import ControllerState
 from lasgd.library.core.end_plan import EndReason
 from lasgd.library.core.sample_schedule import SampleSchedule, ScheduleState
 from lasgd.library.core.update_scales import MAX_EXPONENT
@@ -54,7 +54,6 @@ def check_run_state(state: RunStateDict, sender: str) -> None:
     has_valid_end = state["end"] is None or state["end"] in EndReason.__members__
     require(has_valid_end, sender, "the run state", "an unknown end")
 
-    defect = find_controller_defect(state["controller"])
-    if defect is None and state["sample_schedule"] is not None:
+    if state["sample_schedule"] is not None:
         defect = SampleSchedule.from_state_dict(state["sample_schedule"]).find_defect()
-    require(defect is None, sender, "the run state", str(defect))
+        require(defect is None, sender, "the run state", str(defect))
