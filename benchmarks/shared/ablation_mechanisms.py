@@ -136,9 +136,9 @@ MECHANISMS = {
         [f"transformer | {VERY_UNEQUAL}", f"transformer | {UNEQUAL}, D = 400"],
         [f"{FORMAT}.RoundFormat.update_senders"],
     ),
-    "backlog": Mechanism(
+    "a backlog is sent one round later": Mechanism(
         {f"{CORE}backlog.MIN_STEPS": math.inf},
-        ["transformer | 2 ranks, with an outage", "words | 2 ranks, D = 400, with an outage"],
+        ["transformer | 2 ranks, D = 400, with an outage", "convnet | 2 ranks, with an outage"],
         [f"{CORE}backlog"],
     ),
     # Slow links
@@ -183,10 +183,5 @@ MECHANISMS = {
     "the limit of that decay": Mechanism(
         {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
         ["words | 4 ranks, D = 10,000", "words | 4 ranks, D = 1,600"],
-    ),
-    "sparse cycles after the last step": Mechanism(
-        {"lasgd.library.algorithms.common._sparse_cycles": lambda *_: ()},
-        ["words | 4 ranks, D = 1,600", "transformer | 2 ranks, D = 400"],
-        ["lasgd.library.algorithms.common._sparse_cycles"],
     ),
 }

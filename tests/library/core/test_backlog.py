@@ -1,16 +1,10 @@
-"""Only the steps during an unusually long round are a backlog, and it is not amplified."""
+"""Only the steps during an unusually long round are a backlog."""
 
 from __future__ import annotations
-
-import numpy as np
-import pytest
 
 from lasgd.library.core.backlog import Backlog
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.recent_steps import RecentSteps
-from lasgd.library.core.status_header import RankStatusField
-
-FRAGMENTS = 4
 
 
 class Rank:
@@ -24,29 +18,21 @@ class Rank:
         self.counters.local_steps += steps
         return self.backlog.steps_of(self.counters)
 
-    def run_round(self, steps: int, is_sparse: bool = False, is_first: bool = False) -> bool:
-        """Returns whether the following round averages a backlog."""
-        self.train(steps)
-        table = np.zeros((1, len(RankStatusField)))
-        table[0, RankStatusField.LOCAL_STEPS] = self.counters.local_steps
-        self.backlog.update([0], table, None if is_sparse else 1 / FRAGMENTS, is_first)
+    def run_round(self, steps: int) -> int:
+        """Returns the backlog at the start of a round that follows this many steps."""
+        backlog = self.train(steps)
         self.recent.update({0: self.counters.local_steps})
-        return self.backlog.is_being_averaged
+        return backlog
 
 
-@pytest.mark.parametrize(("is_sparse", "rounds"), [(False, FRAGMENTS), (True, 50)])
-def test_a_backlog_takes_one_dense_cycle_or_as_many_steps_of_sparse_rounds(is_sparse, rounds):
+def test_a_backlog_ends_with_the_round_that_reports_it():
     rank = Rank()
-    assert not rank.run_round(1)
-    assert rank.train(100) == 100
-    assert rank.run_round(0, is_sparse)
-    assert rank.train(0) == 0
-    assert sum(rank.run_round(2, is_sparse) for _ in range(100)) == rounds - 1
+    assert [rank.run_round(steps) for steps in (1, 100, 2)] == [0, 100, 0]
 
 
 def test_rounds_that_are_always_long_leave_no_backlog():
     rank = Rank()
-    assert not any([rank.run_round(100) for _ in range(20)][1 + FRAGMENTS :])
+    assert not any([rank.run_round(100) for _ in range(20)][2:])
     assert rank.train(200) == 0
     assert Rank(steps_per_round=100).train(200) == 0
 

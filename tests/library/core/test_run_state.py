@@ -176,7 +176,7 @@ def test_a_failed_round_changes_nothing():
     assert pickle.dumps(run_state) == before
 
 
-@pytest.mark.parametrize("name", ["end", "flush_cycles"])
+@pytest.mark.parametrize("name", ["end", "uses_latest_mean"])
 def test_assigning_an_attribute_of_a_part_to_the_run_state_fails(name):
     (run_state,) = run_states(1)
     with pytest.raises(AttributeError):

@@ -309,7 +309,7 @@ class History:
                 f"process {rank.process} has failed with {error}: {message}",
             )
 
-    def _on_flushing(self, rank: _Rank) -> None:
+    def _on_latest_mean_end(self, rank: _Rank) -> None:
         rank.has_exact_end = False
 
     def _on_finished(

@@ -44,8 +44,8 @@ class InMemoryAllReduce:
         values = request.sent.values
         codec = self._run_state.codec
         n = len(self._members)
-        if request.exact and self._run_state.end_plan.flush_cycles:
-            # After a flush, the final average is the latest mean, which every rank already has.
+        if request.exact and self._run_state.end_plan.uses_latest_mean:
+            # The final average is the latest mean, which every rank already has.
             return 0
         if request.exact or codec is None or request.sent.purpose is not RoundPurpose.ORDINARY:
             return values.nbytes
@@ -68,7 +68,7 @@ class InMemoryAllReduce:
         codec = None
         if self._by_rank and purpose is RoundPurpose.ORDINARY:
             codec = self._run_state.codec
-        if codec is not None and (not first.exact or self._run_state.end_plan.flush_cycles):
+        if codec is not None and (not first.exact or self._run_state.end_plan.uses_latest_mean):
             mean = self._compressed_mean(codec, contributions, is_final=first.exact)
             return AllReduceResult(mean, header, shared={}, is_sparse=codec.name == "sparse")
 

@@ -53,15 +53,12 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
     is skipped after an early stop or divergence, and a failure leaves the model as it is. A rank
     that holds NaN or Inf receives the other ranks' mean; if all do, the run ends as diverged.
 
-    If the link is too slow for that, ranks instead send the largest part of their remaining
-    progress in a few more sparse rounds. The driver then answers with the latest mean, once it has
+    If the link is too slow for that, the driver answers with the latest mean instead, once it has
     verified that all ranks have the same.
     """
     if not run_state.has_final_average:
         return
     replica.final.freeze()
-
-    yield from _sparse_cycles(replica, run_state)
 
     for fragment in replica.fragments:
         sent = weighted_by_speed(replica.snapshot(fragment), replica, run_state)
@@ -72,18 +69,6 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
             run_state.diverge()
             return
         replica.final.adopt(fragment, outcome)
-
-
-def _sparse_cycles(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Sends the largest part of the remaining progress, if an exact average would take too long."""
-    fragments = replica.fragments * run_state.end_plan.flush_cycles  # empty if there is enough time
-    for fragment in fragments:
-        sent = replica.snapshot(fragment, exponents=run_state.scales.exponents)
-        sent = weighted_by_speed(sent, replica, run_state)
-        outcome = yield AllReduceMean(sent)
-        if isinstance(outcome, FailedResponse):
-            return
-        replica.correct(fragment, sent, outcome)
 
 
 def background_final_average(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -14,13 +14,9 @@ from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import has_health, has_mean, is_requested
 
 END_SHARE = 0.04
-"""The end of a run with sparse rounds may take this share of the run's duration."""
-
 MIN_END_S = 2.0
-"""It may always take this many seconds, however short the run is."""
-
-MAX_FLUSH_CYCLES = 16
-"""If an exact final average would take longer, up to this many sparse cycles replace it."""
+"""After sparse rounds, an exact final average may take this share of the run's duration, and always
+this many seconds. If it would take longer, the run ends with the latest mean."""
 
 
 class EndReason(Enum):
@@ -40,8 +36,8 @@ class EndPlan:
     def __init__(self) -> None:
         self.reason: EndReason | None = None
         """Why the run has ended, or None while it continues."""
-        self.flush_cycles = 0
-        """If not 0, this many sparse cycles and the latest mean replace the exact final average."""
+        self.uses_latest_mean = False
+        """Whether the latest mean replaces the exact final average."""
 
     @property
     def has_final_average(self) -> bool:
@@ -81,20 +77,17 @@ class EndPlan:
         """Ends the run for a reason that no status table shows."""
         self.reason = reason
 
-    def plan_flush(self, elapsed_s: float, exact_average_s: float, sparse_cycle_s: float) -> None:
-        """Replaces the exact final average with sparse cycles if it would take too long."""
-        available_s = max(MIN_END_S, END_SHARE * elapsed_s)
-        if exact_average_s > available_s:
-            cycles = int(available_s / sparse_cycle_s)
-            self.flush_cycles = min(MAX_FLUSH_CYCLES, max(1, cycles))
+    def limit_final_average(self, exact_average_s: float, elapsed_s: float) -> None:
+        """Replaces the exact final average with the latest mean if it would take too long."""
+        self.uses_latest_mean = exact_average_s > max(MIN_END_S, END_SHARE * elapsed_s)
 
-    def cancel_flush(self) -> None:
+    def require_exact_average(self) -> None:
         """Returns to the exact final average."""
-        self.flush_cycles = 0
+        self.uses_latest_mean = False
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this part's entries of a `RunStateDict`."""
-        # `flush_cycles` is left out, because the membership change that follows cancels the flush.
+        # `uses_latest_mean` is left out, because the membership change that follows resets it.
         return {"end": None if self.reason is None else self.reason.name}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -169,8 +169,6 @@ class Replica:
                 has_copy = entry.is_readable and not self.writes.is_holding
                 if withholds_update and self.latest_mean is not None:
                     has_copy = False
-                    # The steps of a backlog are longer than usual, which is no divergence.
-                    self.recovery.divergence.reset()
                 if has_copy:
                     entry.read_copy()  # s <- copy of x + r
                     self.fences.after_communicator_access()
@@ -265,7 +263,6 @@ class Replica:
         momentum: float = 0.0,
         boost: float = 0.0,
         updating_share: float = 1.0,
-        amplifies: bool = True,
     ) -> None:
         """Turns a round's mean m into a pending correction, which the next `merge` applies.
 
@@ -283,7 +280,6 @@ class Replica:
                 (boost_preconditioner.py). It must be equal on all ranks.
             updating_share: The fraction of the contributing ranks that sent an update. Only
                 they add outer momentum, with beta / updating_share, so that the mean gets beta.
-            amplifies: If False, this round has neither outer momentum nor a boost.
         """
         if isinstance(outcome, FailedResponse):
             return
@@ -301,10 +297,10 @@ class Replica:
             if not self.sends_from_device:
                 received = self.store.from_host(received)
             views.round_ones(received)
-            momenta = _momenta(fragment, momentum * amplifies, self.hooks.momentum_limit)
+            momenta = _momenta(fragment, momentum, self.hooks.momentum_limit)
             if sent.weight:
                 self._report_mean(views, received, momenta, outcome.is_sparse)
-            mean = self._apply_boost(views, received, outcome, boost * amplifies, momentum)
+            mean = self._apply_boost(views, received, outcome, boost, momentum)
 
             with self.store.lock:
                 self.fences.before_communicator_access()

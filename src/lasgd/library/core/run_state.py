@@ -78,7 +78,6 @@ PARTS = (
     "round_format",
     "membership",
     "speeds",
-    "backlog",
     "scales",
     "writes",
     "end_plan",
@@ -98,7 +97,7 @@ class SharedRunState:
     __slots__ = (
         *PARTS,
         *("budget", "round", "samples", "resumed_samples", "elapsed_s"),
-        *("sample_schedule", "shard_weighting", "_header", "_last_outcome"),
+        *("sample_schedule", "shard_weighting", "backlog", "_header", "_last_outcome"),
     )
 
     def __init__(
@@ -214,7 +213,6 @@ class SharedRunState:
         finished_codec = self.codec
 
         # First, record what the table says about the ranks and the link.
-        self.backlog.update(self.members, table, self._cycle_share(table), is_first=self.round == 0)
         self.speeds.update(self.members, table)
         self._update_progress(table)  # after the step counts, on which `own_progress` relies
         self._update_pace(table, finished_codec)
@@ -230,15 +228,6 @@ class SharedRunState:
         self.membership.plan_changes(table, has_ended=self.end is not None)
         if self.end is None and is_requested(table, RankRequestFlags.LEAVING):
             self.round_format.plan_departure(self.pace.step_s)
-
-    def _cycle_share(self, table: np.ndarray) -> float | None:
-        """Returns the part of the model that the latest round has averaged, or None if sparse."""
-        if self.scales.are_outdated:
-            return 0.0
-        if self.wire == "sparse":
-            return None
-        # A new fragment count applies only from the next cycle on.
-        return 1 / max(self.fragments, int(table[:, RankStatusField.FRAGMENTS].max()))
 
     def _update_progress(self, table: np.ndarray) -> None:
         self.round += 1
@@ -310,8 +299,7 @@ class SharedRunState:
         controller = self.round_format.controller
         if controller.wire == "sparse" and not controller.is_probing:
             exact_average_s = self.round_format.cycle_s(None, self.pace.step_s)
-            sparse_cycle_s = self.round_format.cycle_s(controller.codec, self.pace.step_s)
-            self.end_plan.plan_flush(self.elapsed_s, exact_average_s, sparse_cycle_s)
+            self.end_plan.limit_final_average(exact_average_s, self.elapsed_s)
 
     # The next round
 
@@ -436,8 +424,6 @@ class SharedRunState:
             return LocalScaling(
                 self.world_size, lr_scale, is_by_shard=True, is_amplified=is_amplified
             )
-        if self.backlog.steps_of(counters):
-            return LocalScaling(1, is_averaged=False)
         is_sparse = self.round_format.controller.wire == "sparse"
         lr_scale = self.speeds.lr_scale(rank)
         return LocalScaling(self.effective_ranks, lr_scale, is_sparse, is_amplified=is_amplified)
@@ -465,7 +451,7 @@ class SharedRunState:
         self.scales.are_outdated = False
         # After a loss, ranks may have different parts of the final model, so only an exact final
         # average makes them equal.
-        self.end_plan.cancel_flush()
+        self.end_plan.require_exact_average()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a JSON-serializable `RunStateDict`, for a rank that has missed rounds."""

@@ -40,7 +40,6 @@ class RunStateDict(TypedDict):
     controller: ControllerState
     recent_steps: list[tuple[Rank, Amount, Amount]]
     speeds: list[tuple[Rank, Annotated[float, Meta(ge=1e-9, le=1)]]]
-    backlog: tuple[Annotated[float, Meta(ge=1, le=1e9)], Annotated[float, Meta(ge=0, le=1)]]
     unhealthy: list[Rank]
     leaving: list[Rank]
     exponents: dict[str, Annotated[int, Meta(ge=-MAX_EXPONENT, le=MAX_EXPONENT)]]

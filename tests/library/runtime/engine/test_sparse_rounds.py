@@ -117,7 +117,7 @@ def assert_identical(models: list[nn.Module]) -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_ranks_learn_and_end_identical_and_only_changing_buffers_travel_uncompressed(dtype, dense):
     models, initial = [create_model(dtype) for _ in range(RANKS)], create_model(dtype)
-    assert raise_any(train(models))[0].runtime.run_state.end_plan.flush_cycles
+    assert raise_any(train(models))[0].runtime.run_state.end_plan.uses_latest_mean
     assert_identical(models)
     assert 2 * WIDTH <= max(dense) < 3000, "one block of buffers, of 140,000 elements in all"
     torch.testing.assert_close(models[0].mask, initial.mask)
@@ -150,7 +150,7 @@ def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
             latest[5] += 1e-3
 
     models = [create_model() for _ in range(RANKS)]
-    assert raise_any(train(models, corrupt))[0].runtime.run_state.end_plan.flush_cycles
+    assert raise_any(train(models, corrupt))[0].runtime.run_state.end_plan.uses_latest_mean
     assert_identical(models)
     assert sum(size > 30_000 for size in dense) == RANKS, "only that fragment is averaged exactly"
 

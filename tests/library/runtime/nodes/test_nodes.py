@@ -104,7 +104,7 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         "members": averaging.runtime.group.members,
         "sent": averaging.runtime.bytes_sent,
         "rounds": averaging.runtime.run_state.round,
-        "flush_cycles": averaging.runtime.run_state.end_plan.flush_cycles,
+        "uses_latest_mean": averaging.runtime.run_state.end_plan.uses_latest_mean,
         "unhealthy": [incident.rank for incident in incidents],
         "not finite": [
             incident.rank for incident in incidents if incident.health is Health.NOT_FINITE
@@ -172,7 +172,7 @@ def test_a_sharded_node_is_one_member_and_recovers_as_a_whole(tmp_path, kind):
 def test_nodes_learn_and_end_identical_with_sparse_rounds_over_gloo(tmp_path, kind):
     told = run(tmp_path, kind, "sparse")
     assert_they_learnt_although_one_held_nan(told)
-    assert told[0]["flush_cycles"] and told[2]["flush_cycles"]
+    assert told[0]["uses_latest_mean"] and told[2]["uses_latest_mean"]
     assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]
 
 

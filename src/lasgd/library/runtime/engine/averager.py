@@ -127,7 +127,7 @@ class CompressingAverager(Averager):
         """Runs one round and returns the mean and its arrival time. Raises PeerError."""
         sent = request.sent
         codec = self._run_state.codec
-        if request.exact and self._run_state.end_plan.flush_cycles:
+        if request.exact and self._run_state.end_plan.uses_latest_mean:
             # The link is too slow for an exact final average, so the latest mean replaces it.
             verified = self._wait_verified(sent, header, timeout_s)
             if verified is not None:
