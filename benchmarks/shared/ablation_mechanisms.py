@@ -178,7 +178,7 @@ MECHANISMS = {
     "decay of unsent progress": Mechanism(
         {f"{FORMAT}.UNSENT_LIFETIME_STEPS": math.inf},
         ["gpt | 4 ranks, D = 400", "convnet | 4 ranks, D = 400"],
-        [f"{FORMAT}.RoundFormat.decay"],
+        [f"{FORMAT}.RoundFormat.decay.fget"],
     ),
     "the limit of that decay": Mechanism(
         {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},

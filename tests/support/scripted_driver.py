@@ -29,7 +29,7 @@ from lasgd.library.core.fragment_state import ResidualState
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.status_header import RankStatusField, full_row, own_header
 
 
 class Ranks:
@@ -121,13 +121,16 @@ class Ranks:
         weight = sum(c.weight for c in contributions)
         total = sum(c.values * c.weight if c.weight else c.values for c in contributions)
         headers = [
-            self.run_states[rank].header(
+            own_header(
+                self.run_states[rank].members,
                 rank,
-                self.tallies[rank],
-                c.weight,
-                self.replicas[rank].health,
-                round_s,
-                self.round_parts,
+                full_row(
+                    self.tallies[rank],
+                    c.weight,
+                    self.replicas[rank].health,
+                    round_s,
+                    self.round_parts,
+                ),
             )
             for rank, c in enumerate(contributions)
         ]

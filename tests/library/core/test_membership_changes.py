@@ -16,6 +16,7 @@ from lasgd.library.core.replica_health import Health
 from lasgd.library.core.replica_hooks import ReplicaHooks
 from lasgd.library.core.run_membership import HealthIncident, MembershipChange
 from lasgd.library.core.run_state import EndReason, SharedRunState
+from lasgd.library.core.status_header import full_row, own_header
 
 # The agreement
 
@@ -34,14 +35,13 @@ def round_of(
     unhealthy=(),
 ) -> None:
     headers = [
-        run_state.header(
+        own_header(
+            run_state.members,
             rank,
-            counters(done, step_s=0.1),
-            1.0,
-            unhealthy.get(rank, 0) if unhealthy else 0,
-            0.05,
-            4,
-        ).clone()
+            full_row(
+                counters(done, step_s=0.1), 1.0, unhealthy.get(rank, 0) if unhealthy else 0, 0.05, 4
+            ),
+        )
         for run_state, rank, done in zip(run_states, members, samples, strict=True)
     ]
     total = torch.stack(headers).sum(0)

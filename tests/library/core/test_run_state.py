@@ -20,7 +20,7 @@ from lasgd.library.core.round_pace import (
 )
 from lasgd.library.core.run_membership import HealthIncident
 from lasgd.library.core.run_state import EndReason, SharedRunState
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.status_header import RankStatusField, full_row, own_header
 from lasgd.library.core.status_table import MAX_FIRST_STEP_S
 
 
@@ -41,9 +41,11 @@ def agree(
     """One round: the headers' sum reaches every rank."""
     weights = weights or [1.0] * len(run_states)
     headers = [
-        run_state.header(
-            rank, tallies[rank], weights[rank], rank in unhealthy, round_s, num_fragments
-        ).clone()
+        own_header(
+            run_state.members,
+            rank,
+            full_row(tallies[rank], weights[rank], rank in unhealthy, round_s, num_fragments),
+        )
         for rank, run_state in enumerate(run_states)
     ]
     total = torch.stack(headers).sum(0)
@@ -194,7 +196,7 @@ def test_the_samples_of_a_checkpoint_stay_counted_also_for_a_rank_that_joins():
 
 def test_the_header_is_zero_but_for_the_own_row():
     run_state = SharedRunState(3, 10)
-    header = run_state.header(1, counters(5), 1.0, False, 0.0, 2)
+    header = own_header(run_state.members, 1, full_row(counters(5), 1.0, False, 0.0, 2))
     assert header[[0, 2]].abs().sum() == 0
     assert header[1, RankStatusField.SAMPLES] == 5
     assert header.dtype == torch.float64

@@ -72,7 +72,8 @@ def honest_row(number: int, has_schedule: bool) -> list[float]:
 def run_round(run_state: SharedRunState, table: np.ndarray) -> None:
     """Applies a status table, and reads what a rank derives from the result."""
     run_state.agree(AllReduceResult(None, torch.from_numpy(table)))
-    assert run_state.pause_s >= 0 and any(run_state.owners) and run_state.fragments >= 1
+    assert run_state.pause_s >= 0 and run_state.fragments >= 1
+    assert any(run_state.round_format.owners)
     if run_state.sample_schedule is not None:
         run_state.sample_schedule.extended(0, 8)
 

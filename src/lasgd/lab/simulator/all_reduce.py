@@ -107,7 +107,7 @@ class InMemoryAllReduce:
         inputs: Sequence[AllReduceInput],
     ) -> None:
         """Runs the reduce-scatter and the all-gather, with copies in place of messages."""
-        owners = self._run_state.owners
+        owners = self._run_state.round_format.owners
         if len(owners) != len(all_reduces):
             owners = [True] * len(all_reduces)
         rounds = []

@@ -20,7 +20,7 @@ from lasgd.library.core.algorithm_requests import (
 )
 from lasgd.library.core.rank_counters import IntervalCallback, RankCounters, StepTimer
 from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import PARTS, SharedRunState
+from lasgd.library.core.run_state import PARTS, EndReason, SharedRunState
 
 TimelineCallback = Callable[[int, str, float, float], None]
 """Records an interval (rank, kind, begin_s, end_s). The kinds are `compute`, `round`, `wait`,
@@ -141,7 +141,7 @@ class PerRankRunState(SharedRunState):
         self._shared.agree(outcome)
         self._refresh()
 
-    def diverge(self) -> None:
-        """Marks the run as diverged, both in the shared run state and in this copy."""
-        self._shared.diverge()
-        super().diverge()
+    def end_now(self, reason: EndReason) -> None:
+        """Ends the run both in the shared run state and in this copy."""
+        self._shared.end_now(reason)
+        super().end_now(reason)

@@ -20,7 +20,7 @@ from lasgd.library.core.algorithm_requests import (
     WaitNextRound,
 )
 from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state import EndReason, SharedRunState
 
 
 def local_steps(count: int) -> Requests:
@@ -66,7 +66,7 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
         if isinstance(outcome, FailedResponse):
             return
         if outcome.values is None:  # every rank has weight 0
-            run_state.diverge()
+            run_state.end_now(EndReason.DIVERGED)
             return
         replica.final.adopt(fragment, outcome)
 

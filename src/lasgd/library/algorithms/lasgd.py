@@ -146,8 +146,7 @@ def average_fragment(
     sent = replica.snapshot_of_copy(fragment, momentum, exponents, withholds_update)
     sent = weighted_by_speed(sent, replica, run_state)
     if any(beta for _, beta in sent.momenta):  # otherwise every step reaches the mean in full
-        decay = run_state.round_format.decay(run_state.codec, run_state.pace.steps_per_round)
-        sent = replace(sent, decay=decay)
+        sent = replace(sent, decay=run_state.round_format.decay)
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
     # sent. A sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) instead of
@@ -195,4 +194,5 @@ def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> fl
         # The boost must be equal on all ranks, and a joining rank lacks its statistics. A strength
         # of 0 resets them everywhere, so they need not be transferred.
         return 0.0
-    return boost_strength(settings.boost, run_state.effective_ranks, settings.outer_momentum)
+    ranks = run_state.speeds.effective_ranks(run_state.members)
+    return boost_strength(settings.boost, ranks, settings.outer_momentum)

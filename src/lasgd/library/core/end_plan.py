@@ -73,10 +73,6 @@ class EndPlan:
         elif counters.has_requested(RankRequestFlags.FINISH):
             self.reason = EndReason.EARLY
 
-    def end_now(self, reason: EndReason) -> None:
-        """Ends the run for a reason that no status table shows."""
-        self.reason = reason
-
     def limit_final_average(self, exact_average_s: float, elapsed_s: float) -> None:
         """Replaces the exact final average with the latest mean if it would take too long."""
         self.uses_latest_mean = exact_average_s > max(MIN_END_S, END_SHARE * elapsed_s)

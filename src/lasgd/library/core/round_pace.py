@@ -50,10 +50,9 @@ class RoundPace:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this part's entries of a `RunStateDict`."""
-        # `step_s` is left out, because every status table has it anew.
-        return {"due_s": self.pause_s, "round_interval_s": self.round_interval_s}
+        # The pause before a single round need not be equal on all ranks.
+        return {"step_s": self.step_s}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads this part's entries of a `RunStateDict`."""
-        self.pause_s = state["due_s"]
-        self.round_interval_s = state["round_interval_s"]
+        self.step_s = state["step_s"]

@@ -4,9 +4,9 @@ Besides a fragment of the model, every round all-reduces a status header with on
 Each rank fills its own row and leaves the others zero. The sum is the status table, which gives
 every rank every row:
 
-    header = run_state.header(rank, ...)   # this rank's samples, step time, health and requests
-    outcome = ...                          # the all-reduce
-    run_state.agree(outcome)               # the same update on every rank
+    header = own_header(members, rank, ...)   # this rank's samples, step time, health and requests
+    outcome = ...                             # the all-reduce
+    run_state.agree(outcome)                  # the same update on every rank
 
 `agree` reads nothing but the table and the state, so all ranks decide the same without a
 coordinator. A decision takes effect after the round that has led to it. This class counts the
@@ -14,7 +14,6 @@ progress, and leaves each decision to one of its parts:
 
     membership     who takes part, recovers or leaves                  run_membership.py
     speeds         how much each rank counts                           speed_weighting.py
-    backlog        whether a round was held up for many steps          backlog.py
     pace           when the next round is due                          round_pace.py
     round_format   its codec, and which ranks reduce it                round_format.py
     scales         which parameters are rescaled for compression       update_scales.py
@@ -26,7 +25,7 @@ Ranks may have different systems and versions of Python. Decisions therefore use
 that round alike everywhere: `math.fsum` and `math.sqrt`, but not `sum`, `**` or `math.exp`.
 
 Between rounds, all members make the same calls, such as `set_members`. A joining rank loads a
-member's `state_dict` instead of the tables that it has missed. Only `depart` and `update_locally`
+member's `state_dict` instead of the tables that it has missed. Only `end_now` and `update_locally`
 act on what a single rank knows.
 
 status_header.py defines the columns, and status_table.py has the functions that read them.
@@ -38,8 +37,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 import numpy as np
-import torch
-from torch import Tensor
 
 from lasgd.library.core import status_table
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
@@ -50,8 +47,7 @@ from lasgd.library.core.end_plan import EndPlan, EndReason
 from lasgd.library.core.milestones import Milestones
 from lasgd.library.core.ranges import count
 from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.round_format import RoundFormat, wire_name
+from lasgd.library.core.round_format import RoundFormat
 from lasgd.library.core.round_pace import RoundPace
 from lasgd.library.core.run_budget import RunBudget
 from lasgd.library.core.run_membership import RunMembership
@@ -60,11 +56,7 @@ from lasgd.library.core.sample_schedule import SampleSchedule, check_datasets
 from lasgd.library.core.shard_weighting import ShardWeighting
 from lasgd.library.core.speed_weighting import LocalScaling, SpeedWeighting
 from lasgd.library.core.status_header import (
-    HEADER_COLUMNS,
-    NO_REPORT,
     RankStatusField,
-    RoundReport,
-    full_row,
 )
 from lasgd.library.core.status_table import is_requested
 from lasgd.library.core.update_scales import AgreedScales
@@ -97,7 +89,7 @@ class SharedRunState:
     __slots__ = (
         *PARTS,
         *("budget", "round", "samples", "resumed_samples", "elapsed_s"),
-        *("sample_schedule", "shard_weighting", "backlog", "_header", "_last_outcome"),
+        *("sample_schedule", "shard_weighting", "backlog", "_last_outcome"),
     )
 
     def __init__(
@@ -159,6 +151,8 @@ class SharedRunState:
         self.pace = RoundPace(steps_per_round)
         self.round_format = RoundFormat(
             CommunicationController(wire, fragments, min_fragments, *model_size),
+            self.membership,
+            self.pace,
             may_compress=wire != "fp32",
             is_local=is_local or world_size == 1,
         )
@@ -166,37 +160,9 @@ class SharedRunState:
         self.writes = WritePlan()
         self.milestones = Milestones(self.budget, evaluations)
         self.end_plan = EndPlan()
-
-        # The header is allocated on first use, because some algorithms never communicate.
-        self._header: Tensor | None = None
         self._last_outcome: AllReduceResult | None = None
 
     # One round
-
-    def header(
-        self,
-        rank: int,
-        counters: RankCounters,
-        weight: float,
-        health: Health,
-        round_s: float,
-        num_fragments: int,
-        report: RoundReport = NO_REPORT,
-    ) -> Tensor:
-        """Returns the status header for the next all-reduce, with only this rank's row filled.
-
-        `round_s` and `num_fragments` are the duration and the fragment count of the previous round.
-        The next call overwrites the returned tensor.
-        """
-        if self._header is None:
-            self._header = torch.zeros(self.world_size, HEADER_COLUMNS, dtype=torch.float64)
-        # NumPy holds the GIL. PyTorch releases it in every operation, and on a machine with more
-        # busy threads than cores the communicator would wait milliseconds to get it back.
-        table = self._header.numpy()
-        table.fill(0.0)
-        row = full_row(counters, weight, health, round_s, num_fragments, report)
-        table[self.members.index(rank)] = row
-        return self._header
 
     def agree(self, outcome: AllReduceResult | FailedResponse) -> None:
         """Updates the state from the status that all ranks have sent. Call it after every round.
@@ -209,14 +175,12 @@ class SharedRunState:
         self._last_outcome = outcome
         assert outcome.header is not None
         table = outcome.header.numpy()
-        # These two describe the round that has just ended. The steps below change them.
-        finished_codec = self.codec
 
         # First, record what the table says about the ranks and the link.
         self.speeds.update(self.members, table)
         self._update_progress(table)  # after the step counts, on which `own_progress` relies
-        self._update_pace(table, finished_codec)
-        self.round_format.update_senders(table, self.members)
+        self._update_pace(table)
+        self.round_format.update_senders(table)
         if self.shard_weighting is not None:
             self.shard_weighting.update(self.members, table)
         self.membership.update_health(table, self.round)
@@ -226,8 +190,6 @@ class SharedRunState:
         self._plan_writes_and_scales(table)
         self._plan_end(table)
         self.membership.plan_changes(table, has_ended=self.end is not None)
-        if self.end is None and is_requested(table, RankRequestFlags.LEAVING):
-            self.round_format.plan_departure(self.pace.step_s)
 
     def _update_progress(self, table: np.ndarray) -> None:
         self.round += 1
@@ -252,13 +214,10 @@ class SharedRunState:
         reports = status_table.sampler_reports(table, self.members)
         self.sample_schedule = self.sample_schedule.updated(reports)
 
-    def _update_pace(self, table: np.ndarray, finished_codec: Codec | None) -> None:
+    def _update_pace(self, table: np.ndarray) -> None:
         """Adapts the format to the link, and decides when the next round is due."""
         step_s = self.speeds.step_s(self.members, table)
-        round_s = status_table.previous_round_s(table)
-        self.round_format.adapt_to_link(
-            table, finished_codec, round_s, step_s, self.pace.steps_per_round
-        )
+        self.round_format.adapt_to_link(table, step_s)
 
         # After a pause, routers that limit the rate pass a burst at full speed. That would make a
         # link that is being measured look faster than it is.
@@ -272,7 +231,7 @@ class SharedRunState:
         samples_per_s = status_table.samples_per_s(table)
         milestone_s = self.milestones.seconds_to_next(self.samples, self.elapsed_s, samples_per_s)
         may_pause = not (is_measuring or is_urgent)
-        self.pace.update(step_s, round_s, milestone_s, may_pause)
+        self.pace.update(step_s, status_table.previous_round_s(table), milestone_s, may_pause)
 
     def _plan_writes_and_scales(self, table: np.ndarray) -> None:
         membership = self.membership
@@ -292,14 +251,8 @@ class SharedRunState:
         if self.end is not None or is_requested(table, RankRequestFlags.EXTEND):
             return
         self.end_plan.decide(table, self.progress >= 1)
-        if not self.has_final_average or self.membership.some_lack_mean:
-            return
-
-        # Nobody leaves a run that has ended, so the last rounds use the controller's own codec.
-        controller = self.round_format.controller
-        if controller.wire == "sparse" and not controller.is_probing:
-            exact_average_s = self.round_format.cycle_s(None, self.pace.step_s)
-            self.end_plan.limit_final_average(exact_average_s, self.elapsed_s)
+        if self.has_final_average:
+            self.end_plan.limit_final_average(self.round_format.exact_average_s, self.elapsed_s)
 
     # The next round
 
@@ -312,11 +265,6 @@ class SharedRunState:
     def world_size(self) -> int:
         """The current number of ranks."""
         return len(self.members)
-
-    @property
-    def effective_ranks(self) -> float:
-        """The combined speed of the ranks in units of the fastest, if they are weighted by it."""
-        return self.speeds.effective_ranks(self.members)
 
     @property
     def pause_s(self) -> float:
@@ -336,19 +284,13 @@ class SharedRunState:
     @property
     def codec(self) -> Codec | None:
         """The codec of the next round, or None for fp32."""
-        membership = self.membership
-        some_leave = bool(membership.leaving)
-        return self.round_format.codec(membership.some_lack_mean, some_leave)
+        return self.round_format.codec
 
     @property
     def wire(self) -> str:
         """The name of the next round's wire format."""
-        return wire_name(self.codec)
-
-    @property
-    def owners(self) -> list[bool]:
-        """Whether each member reduces a chunk of the next round, if that is compressed."""
-        return self.round_format.owners(self.membership, is_sparse=self.wire == "sparse")
+        codec = self.codec
+        return "fp32" if codec is None else codec.name
 
     # Progress and the end
 
@@ -401,13 +343,9 @@ class SharedRunState:
         self.milestones.update(self.samples, self.elapsed_s)
         self.end_plan.decide_locally(counters, self.progress >= 1)
 
-    def diverge(self) -> None:
-        """Ends the run because no rank had finite values to contribute to the final average."""
-        self.end_plan.end_now(EndReason.DIVERGED)
-
-    def depart(self) -> None:
-        """Ends the run on this rank only, while the other ranks continue."""
-        self.end_plan.end_now(EndReason.DEPARTED)
+    def end_now(self, reason: EndReason) -> None:
+        """Ends the run on this rank, for a reason that no status table shows."""
+        self.end_plan.reason = reason
 
     # Training data
 
@@ -424,9 +362,9 @@ class SharedRunState:
             return LocalScaling(
                 self.world_size, lr_scale, is_by_shard=True, is_amplified=is_amplified
             )
-        is_sparse = self.round_format.controller.wire == "sparse"
+        ranks = self.speeds.effective_ranks(self.members)
         lr_scale = self.speeds.lr_scale(rank)
-        return LocalScaling(self.effective_ranks, lr_scale, is_sparse, is_amplified=is_amplified)
+        return LocalScaling(ranks, lr_scale, self.round_format.is_sparse, is_amplified=is_amplified)
 
     # Resuming, joining and membership changes
 
@@ -447,7 +385,6 @@ class SharedRunState:
         """
         self.round_format.set_members(is_local=is_local or len(members) == 1)
         self.membership.set_members(members, some_lack_mean, self.round)
-        self._header = None  # it has one row per member
         self.scales.are_outdated = False
         # After a loss, ranks may have different parts of the final model, so only an exact final
         # average makes them equal.

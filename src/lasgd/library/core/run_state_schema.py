@@ -25,15 +25,11 @@ class RunStateDict(TypedDict):
 
     round: Count
     elapsed_s: Seconds
-    due_s: Amount  # `RoundPace.pause_s`
-    round_interval_s: Amount
+    step_s: Amount
     evaluation: Count
     samples: _SampleCount
     resumed_samples: Count
-    buffer_debt_bytes: Amount
-    sends_buffers: bool
-    _is_local: bool
-    _has_time_for_dense_cycle: bool
+    is_local: bool
     members: list[Rank]
     counted: list[tuple[Rank, _SampleCount]]
     changes: list[tuple[Count, list[Rank], list[Rank]]]

@@ -12,6 +12,8 @@ from enum import IntEnum, auto
 from typing import NamedTuple
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from lasgd.library.common.protocol import MAX_SECONDS, malformed
 from lasgd.library.core.communication_controller import FRAGMENT_LIMIT
@@ -172,3 +174,12 @@ def full_row(
         report.update_size,
         *sampler,
     )
+
+
+def own_header(members: Sequence[int], rank: int, row: Sequence[float]) -> Tensor:
+    """Returns a status header that is zero except for the `full_row` of `rank`."""
+    # NumPy holds the GIL. PyTorch releases it in every operation, and on a machine with more busy
+    # threads than cores the communicator would wait milliseconds to get it back.
+    table = np.zeros((len(members), HEADER_COLUMNS))
+    table[members.index(rank)] = row
+    return torch.from_numpy(table)

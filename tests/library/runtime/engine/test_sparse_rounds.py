@@ -162,7 +162,7 @@ def test_a_rank_that_holds_nan_owns_no_chunk_and_recovers():
 
     def poison(rank: int, averaging: lasgd.Averaging) -> None:
         if 1 in averaging.runtime.run_state.membership.unhealthy:
-            owns_chunk.add(averaging.runtime.run_state.owners[1])
+            owns_chunk.add(averaging.runtime.run_state.round_format.owners[1])
         if rank == 1 and averaging.runtime.counters.local_steps == 10:
             models[1][0].weight.data[0, 0] = math.nan
 

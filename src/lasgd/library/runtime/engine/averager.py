@@ -115,6 +115,7 @@ class CompressingAverager(Averager):
     def __init__(self, group: RankGroup, replica: Replica, run_state: SharedRunState):
         super().__init__(group, replica)
         self._run_state = run_state
+        self._format = run_state.round_format
         # Values are compressed where the residual is, so only the codes pass through the host.
         assert replica.sends_from_device
         latest = replica.parameters(replica.store.share_mean())
@@ -162,7 +163,6 @@ class CompressingAverager(Averager):
     ) -> tuple[AllReduceResult, float]:
         """Encodes and exchanges the values, and adds the resulting update to the latest mean."""
         group = self._group
-        run_state = self._run_state
         self._buffer.release()  # only fp32 rounds use it
         is_sparse = codec.name == "sparse"
         end = sent.begin + sent.values.numel()
@@ -180,13 +180,13 @@ class CompressingAverager(Averager):
         buffers = None
         if is_sparse:
             buffer_bytes = 0
-            if sent.buffers and run_state.round_format.sends_buffers:
+            if sent.buffers and self._format.sends_buffers:
                 buffers = self._wait_buffers(sent, header, timeout_s)
                 buffer_bytes = buffers.sent_bytes
                 arrived_s = buffers.arrived_s
             payload_bytes = group.world_size * self._row_bytes(codec)
             ends_cycle = end == self._replica.layout.size
-            run_state.round_format.count_sparse_round(payload_bytes, buffer_bytes, ends_cycle)
+            self._format.count_sparse_round(payload_bytes, buffer_bytes, ends_cycle)
 
         # The latest mean changes only after the last communication that can fail, so that a failed
         # round leaves it as it was.
@@ -208,7 +208,7 @@ class CompressingAverager(Averager):
         if not sent.values.numel():
             return None
         capacity = self._replica.store.max_fragment_size
-        return self._all_reduce.encode(codec, sent, self._run_state.owners, capacity)
+        return self._all_reduce.encode(codec, sent, self._format.owners, capacity)
 
     def _row_bytes(self, codec: Codec) -> int:
         """Returns the encoded size of one rank's share of the largest fragment."""

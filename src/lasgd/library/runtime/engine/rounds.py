@@ -20,7 +20,7 @@ from lasgd.library.core.algorithm_requests import (
     RoundPurpose,
 )
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import RoundReport, check_header
+from lasgd.library.core.status_header import RoundReport, check_header, full_row, own_header
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager
@@ -111,15 +111,8 @@ class RoundExecutor:
         if context.shared_data is not None:
             sampler_report = context.shared_data.report(time.perf_counter())
         report = RoundReport(self._update_size, sampler_report)
-        return context.run_state.header(
-            context.group.rank,
-            counters,
-            sent.weight,
-            health,
-            self._round_s,
-            self._round_fragments,
-            report,
-        )
+        row = full_row(counters, sent.weight, health, self._round_s, self._round_fragments, report)
+        return own_header(context.run_state.members, context.group.rank, row)
 
     def _collect_mean(self, request: AllReduceMean, mean: AllReduceResult) -> None:
         is_ordinary = request.sent.purpose is RoundPurpose.ORDINARY and not request.exact

@@ -58,7 +58,7 @@ class Departure:
         assert mean.header is not None
         lacks_updates = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
         may_repeat = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
-        is_sparse = self._run_state.round_format.controller.wire == "sparse"
+        is_sparse = self._run_state.round_format.is_sparse
         if lacks_updates and may_repeat and is_sparse:
             return
         if self._has_sent_everything(sent, mean):

@@ -49,7 +49,7 @@ from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.replica import Replica
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.round_format import MAX_DEPARTURE_S
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state import EndReason, SharedRunState
 from lasgd.library.core.run_state_schema import RunStateDict, check_run_state
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
@@ -322,7 +322,7 @@ class MembershipManager:
     def _depart(self, obstacle: str) -> None:
         """Leaves the run. If the others lack some of this rank's progress, `obstacle` says why."""
         self._departure.warn_if_incomplete(obstacle)
-        self._run_state.depart()
+        self._run_state.end_now(EndReason.DEPARTED)
         self._group.leave()
 
     # Unfrozen parameters, on which all members also agree between two rounds

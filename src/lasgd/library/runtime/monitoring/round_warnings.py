@@ -60,7 +60,7 @@ class RoundWarnings:
     def _insufficient_transfers(self, table: np.ndarray) -> float | None:
         """Returns how often the link can carry the model in this run, if that is too seldom."""
         state = self._run_state
-        transfer_s = state.round_format.transfer_s(state.pace.step_s)
+        transfer_s = state.round_format.transfer_s
         progress = 1.0 if state.has_final_average else state.progress
         if transfer_s < MIN_TRANSFER_S or not progress:
             return None
