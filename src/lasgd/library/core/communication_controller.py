@@ -8,9 +8,9 @@ where a is due to latency, headers and encoding, and b is the time in which the 
 model. Two durations at different loads give a, and after that each duration gives b. All ranks feed
 the controller the same measurements, so they all choose the same.
 
-    b below 2 to 5 steps, or below a F / 2  fp32
-    b up to 32 max(1, a)                    int8
-    above                                   sparse, so that the payload takes p steps
+    b below 5 steps, or below 0.67 a F  fp32
+    b up to 32 max(1, a)                int8
+    above                               sparse, so that the payload takes p steps
 
 Dense formats use the fragment count F that minimizes staleness. With a format that needs b' for the
 model, an element is averaged every F t steps and its mean arrives t steps late. Its average age
@@ -49,7 +49,7 @@ QUANTIZE_STEPS = 5.0
 """The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no
 measurable benefit."""
 _INT8_LIMITS = {"fp32": (QUANTIZE_STEPS, 0.67), "int8": (2.0, 0.4)}
-"""The a + b and the b / (a F) from which int8 is used, by current format. The lower limits for
+"""The a + b and the b / (a F) from which int8 is used, by previous choice. The lower limits for
 keeping it provide hysteresis."""
 SPARSE_STEPS = 32.0
 DENSE_STEPS = 20.0
@@ -81,6 +81,9 @@ MIN_MEASURED_STEPS = 0.25
 MAX_STEADY_ROUNDS = 64
 """Only a change of the load measures the latency again, so the sparsity changes after this many
 rounds at the latest."""
+UNCERTAIN_LATENCIES = 100.0
+"""Below this b / a, the densest sparse payload takes less than half the latency, so only a trial of
+int8 can measure b."""
 FAILED_TRIAL_STEPS = 5.0
 """One round of this many times max(1, a) steps shows that a denser format has failed."""
 
@@ -89,6 +92,8 @@ RECENT_ROUNDS = 9
 """An estimate needs MIN_ROUNDS rounds of one load, and uses RECENT_ROUNDS or two cycles of them."""
 MIN_LOAD_RATIO = 1.5
 """The factor by which the load must change before latency can be distinguished from noise."""
+RELIABLE_LOAD_RATIO = 2.0
+"""Loads that differ by less amplify the noise, so the new latency is averaged with the old."""
 MAX_LATENCY_RATIO = 2.0
 """A larger change in the duration of rounds is attributed to bandwidth. The change of load shows if
 that is wrong."""
@@ -132,10 +137,10 @@ class RoundTimeModel:
         """The load of the latest round."""
         self.rounds = 0
         """The number of rounds in a row that had this load."""
-        self.fit = (latency, transfer) if latency else None
-        """a and b when they were last measured separately; None before that."""
+        self.fit = [latency, transfer] if latency else []
+        """a and b when they were last measured separately; empty before that."""
         self._recent: list[float] = []
-        self._earlier: tuple[float, float] | None = None  # the previous load and its duration
+        self._earlier: list[float] = []  # the previous load, its duration, and a if it was known
 
     def record(self, load: float, steps: float, min_rounds: int) -> bool:
         """Adds a round that took `steps`, and returns whether there are new estimates.
@@ -151,8 +156,7 @@ class RoundTimeModel:
         if self._has_link_changed():
             # In the first rounds of a load, only the estimated latency may be wrong. The previous
             # load's duration then still serves to measure it again.
-            if self.rounds > MIN_ROUNDS:
-                self._earlier = None
+            self._earlier = self._earlier[:2] if self.rounds == MIN_ROUNDS else []
             self._recent = self._recent[-MIN_ROUNDS:]
             min_rounds = MIN_ROUNDS
         if len(self._recent) < min_rounds:
@@ -160,20 +164,20 @@ class RoundTimeModel:
 
         duration = statistics.median(self._recent)
         if self._earlier and _ratio(self._earlier[0], load) >= MIN_LOAD_RATIO:
-            self._fit_two_loads(duration, *self._earlier)
+            self._fit_two_loads(duration)
         if self.rounds >= RECENT_ROUNDS:
-            self._earlier = None
+            self._earlier = []
         self._update_estimates(duration)
         return True
 
     def assume_latency(self, steps: float) -> None:
         """Takes `steps` as the latency, unless that has been measured already."""
         if not self.fit:
-            self.fit = steps, 0.0
+            self.fit = [steps, 0.0]
 
     def _begin_load(self, load: float) -> None:
         if len(self._recent) > 1:
-            self._earlier = self.load, statistics.median(self._recent)
+            self._earlier = [self.load, statistics.median(self._recent), *self.fit[:1]]
         self.load = load
         self.rounds = 0
         self._recent = []
@@ -185,12 +189,15 @@ class RoundTimeModel:
         newest = statistics.median(self._recent[-MIN_ROUNDS:])
         return _ratio(newest, expected) > CHANGED_RATIO
 
-    def _fit_two_loads(self, duration: float, earlier_load: float, earlier_duration: float) -> None:
+    def _fit_two_loads(self, duration: float) -> None:
         """Separates a from b with a line through the durations of this load and the earlier one."""
         load = self.load
+        earlier_load, earlier_duration, *earlier_latency = self._earlier
         slope = max(0.0, (duration - earlier_duration) / (load - earlier_load))
         latency = max(0.0, duration - slope * load)
-        self.fit = latency, (duration - latency) / load
+        if earlier_latency and _ratio(earlier_load, load) < RELIABLE_LOAD_RATIO:
+            latency = min(duration, (latency + earlier_latency[0]) / 2)
+        self.fit = [latency, (duration - latency) / load]
 
     def _update_estimates(self, duration: float) -> None:
         """Adjusts the fitted a and b so that they predict `duration` for the current load."""
@@ -246,6 +253,9 @@ class CommunicationController:
         self.burst_bytes = 0.0
         """The payload since the link has looked fast enough for a dense format. Rounds do not pause
         meanwhile."""
+        self._dense_wire = "fp32"  # the previous choice between the dense formats
+        self._rounds = 0
+        self._next_trial_round = 0
         self.times = RoundTimeModel()
 
     @property
@@ -277,6 +287,9 @@ class CommunicationController:
         """Keeps only the estimates, which is all that a joining rank has received."""
         self.times = RoundTimeModel(self.times.latency, self.times.transfer)
         self.burst_bytes = 0.0
+        self._dense_wire = "fp32"
+        self._rounds = 0
+        self._next_trial_round = 0
 
     @property
     def has_measured_transfer(self) -> bool:
@@ -308,6 +321,7 @@ class CommunicationController:
         was_sparse = self.wire == "sparse"
         has_chosen_format = size_ratio == self.size_ratio(self.codec)
         min_rounds = self._rounds_for_estimate(load, fragments, steps, min_steps)
+        self._rounds += 1
         if self.is_probing:
             # The first round is so small that its duration is all latency.
             self.times.assume_latency(steps)
@@ -345,17 +359,24 @@ class CommunicationController:
         if self.wire == "sparse":
             return self._choose_after_sparse(payload_bytes, shortest_round)
         if self._may_be_sparse and transfer > SPARSE_STEPS * shortest_round:
+            self._dense_wire = "fp32"
+            self._next_trial_round = self._rounds + max(self._rounds, MAX_STEADY_ROUNDS)
             return "sparse"
 
-        min_duration, min_latencies = _INT8_LIMITS[self.wire]
+        min_duration, min_latencies = _INT8_LIMITS[self._dense_wire]
         is_slow = latency + transfer >= min_duration
         # Quantization shortens only the transfer, so it does not help if latency dominates.
         is_bandwidth_bound = transfer > min_latencies * self.fragments * latency
-        return "int8" if is_slow and is_bandwidth_bound else "fp32"
+        self._dense_wire = "int8" if is_slow and is_bandwidth_bound else "fp32"
+        return self._dense_wire
 
     def _choose_after_sparse(self, payload_bytes: float, shortest_round: float) -> str:
         """Returns "int8" if the link has looked fast for long enough to try it, else "sparse"."""
-        if self.times.min_transfer < DENSE_STEPS * shortest_round:
+        max_transfer = DENSE_STEPS * shortest_round
+        if self._rounds >= self._next_trial_round:
+            # A link that sparse rounds cannot measure gets trials, at ever longer intervals.
+            max_transfer += UNCERTAIN_LATENCIES * self.times.latency
+        if self.times.min_transfer < max_transfer:
             self.burst_bytes += payload_bytes
         else:
             self.burst_bytes = 0.0
