@@ -170,7 +170,7 @@ def draw_speedup(data: Mapping[str, Sequence[Mapping[str, float]]]) -> None:
             positions, *extremes, color=color, alpha=0.2, linewidth=0, label="range of six tasks"
         )
         axes.plot(columns["mean"], "o-", color=color, label="their geometric mean")
-        axes.plot(columns["estimate"], "--", color=GREY, label="lasgd's estimate with averaging")
+        axes.plot(columns["estimate"], "--", color=GREY, label="lasgd's estimate")
         for position, point in enumerate(points):
             mean = point["mean"]
             offset = (-16, -14) if point["estimate"] > mean else (0, 10)  # away from the estimate

@@ -1,12 +1,13 @@
 """Switches off each mechanism and each fitted constant of the update rule, one at a time.
 
     python benchmarks/accuracy/ablation.py --data cifar10.tar.xz --jobs 2
-    python benchmarks/accuracy/ablation.py --only backlog boost --seeds 0 1 2
+    python benchmarks/accuracy/ablation.py --only boost int8 --seeds 0 1 2
     python benchmarks/accuracy/ablation.py --data cifar10.tar.xz --quick
 
 shared/ablation_mechanisms.py lists the patches, and the cases in which each should matter most. A
 case is a task of development_set.py on a simulated cluster, with the learning rate that was tuned
-there. Stored runs are not repeated, so delete the result when the algorithm changes.
+there and half of the steps. Stored runs are not repeated, so an interrupted benchmark continues
+where it was. Delete the result when the algorithm changes.
 
 The bars say only that every patch has changed a run. `--quick` checks that with the first case of
 each, in short runs with tiny batches.
@@ -37,6 +38,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.lab.simulator.cluster import SimulatedCluster
+from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from shared import small_images, stored_runs
 from shared.ablation_mechanisms import MECHANISMS
 from shared.ablation_tables import DEFAULT, comparisons
@@ -46,7 +48,8 @@ from shared.development_tasks import IMAGE_TASKS, Task, find_task
 from shared.reporting import Bar, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns
 
-QUICK_STEPS = 100
+STEPS = 400
+QUICK_STEPS = 60
 
 OUTAGE_BEGIN = 0.3
 OUTAGE_STEPS = 150
@@ -57,7 +60,6 @@ ALL_CLUSTERS = CLUSTERS | {
     "2 ranks": Cluster((1, 1)),
     "2 ranks, D = 400": Cluster((1, 1), 400),
     "2 ranks, with a pause": Cluster((1, 1), pause_steps=150),
-    "2 ranks, D = 400, with a pause": Cluster((1, 1), 400, pause_steps=150),
     "4 ranks, D = 25": Cluster((1,) * 4, 25),
     "8 ranks, D = 25": Cluster((1,) * 8, 25),
     "8 ranks, D = 400": Cluster((1,) * 8, 400),
@@ -74,7 +76,7 @@ def _task(name: str, images: Path, is_quick: bool) -> Task:
     task = find_task(name, images)
     if is_quick:
         return replace(task, steps=QUICK_STEPS, batch_size=2, held_out_samples=20)
-    return task
+    return replace(task, steps=STEPS)
 
 
 def _tuned_lr(task: str, cluster: Cluster) -> float:
@@ -87,22 +89,25 @@ def _tuned_lr(task: str, cluster: Cluster) -> float:
     return lrs[min(lrs, key=lambda speed: abs(speed - sum(cluster.speeds)))]
 
 
-class _Rounds:
-    """Observes when the all-reduces of a simulation end, and can hold one of them up."""
+@contextlib.contextmanager
+def _observing_rounds(outage_begin_s: float) -> Iterator[list[float]]:
+    """Yields the times at which simulated rounds end, and holds up the first after this time."""
+    finish = SimulatedCluster._finish_all_reduce
+    ends_s = []
 
-    def __init__(self, outage_begin_s: float):
-        self.end_s = 0.0
-        self._outage_begin_s = outage_begin_s
-        self._usual_duration_s = SimulatedCluster._all_reduce_s
+    def finish_observed(cluster: SimulatedCluster, joined: Any) -> None:
+        nonlocal outage_begin_s
+        clock = cluster.clock
+        if clock.now_s < outage_begin_s:
+            ends_s.append(clock.now_s)
+            finish(cluster, joined)
+        else:
+            outage_begin_s = math.inf
+            retry = ScheduledCall(finish_observed, cluster, joined)
+            clock.at(clock.now_s + OUTAGE_STEPS * STEP_S, retry)
 
-    def duration_s(self, cluster: SimulatedCluster, n_bytes: int) -> float:
-        """Replaces `SimulatedCluster._all_reduce_s`."""
-        duration_s = self._usual_duration_s(cluster, n_bytes)
-        if cluster.now_s >= self._outage_begin_s:
-            self._outage_begin_s = math.inf
-            duration_s += OUTAGE_STEPS * STEP_S
-        self.end_s = cluster.now_s + duration_s
-        return duration_s
+    with mock.patch.object(SimulatedCluster, "_finish_all_reduce", finish_observed):
+        yield ends_s
 
 
 def train(variant: str, case: str, seed: int, images: Path, is_quick: bool) -> dict[str, Any]:
@@ -111,21 +116,17 @@ def train(variant: str, case: str, seed: int, images: Path, is_quick: bool) -> d
     task = _task(task_name, images, is_quick)
     cluster = ALL_CLUSTERS[label.removesuffix(OUTAGE)]
     has_outage = label.endswith(OUTAGE)
-    rounds = _Rounds(OUTAGE_BEGIN * task.steps * STEP_S if has_outage else math.inf)
+    outage_begin_s = OUTAGE_BEGIN * task.steps * STEP_S if has_outage else math.inf
     lr = _tuned_lr(task_name, cluster)
 
-    def duration_s(simulated: SimulatedCluster, n_bytes: int) -> float:
-        return rounds.duration_s(simulated, n_bytes)
-
-    record: dict[str, Any] = {"lr": lr}
-    with contextlib.ExitStack() as patches:
-        patches.enter_context(mock.patch.object(SimulatedCluster, "_all_reduce_s", duration_s))
+    record: dict[str, Any] = {"lr": lr, "steps": task.steps}
+    with _observing_rounds(outage_begin_s) as ends_s, contextlib.ExitStack() as patches:
         if variant != DEFAULT:
             record["nodes"] = sum(map(source_nodes, MECHANISMS[variant].source))
             for target, value in MECHANISMS[variant].patches.items():
                 patches.enter_context(mock.patch(target, value))
         loss = train_lasgd(task, cluster, lr, seed)
-    return record | {"loss": loss if math.isfinite(loss) else None, "seconds": rounds.end_s}
+    return record | {"loss": loss if math.isfinite(loss) else None, "seconds": ends_s[-1]}
 
 
 def source_nodes(name: str) -> int:

@@ -129,7 +129,7 @@ MECHANISMS = {
     ),
     "a low weight after a long pause": Mechanism(
         {f"{SPEEDS}.PAUSED_SPEED": 0.0},
-        ["transformer | 2 ranks, with a pause", "words | 2 ranks, D = 400, with a pause"],
+        ["transformer | 2 ranks, with a pause", "convnet | 2 ranks, with a pause"],
     ),
     "the others carry the momentum of a rank without an update": Mechanism(
         {f"{FORMAT}.RoundFormat.update_senders": _nothing},
@@ -182,6 +182,6 @@ MECHANISMS = {
     ),
     "the limit of that decay": Mechanism(
         {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
-        ["words | 4 ranks, D = 10,000", "words | 4 ranks, D = 1,600"],
+        ["transformer | 4 ranks, D = 1,600", "words | 4 ranks, D = 1,600"],
     ),
 }

@@ -38,10 +38,11 @@ def _change(pairs: Sequence[Pair], key: str) -> str:
 
 def ablation_rows(results: Mapping[str, Result], study: str) -> Iterator[Sequence[str]]:
     """Tabulates what each mechanism of the result `study` buys. The first row is the head."""
-    yield "mechanism or constant", "nodes", "case", "seeds", "loss without it", "time without it"
+    yield ("mechanism or constant", "nodes", "case", "steps", "seeds", "loss without it", "time")
     runs = results[study]["figures"]["runs"] if study in results else {}
     for name, by_case in comparisons(runs).items():
         for index, (case, pairs) in enumerate(by_case.items()):
             nodes = pairs[0][0]["nodes"]
             head = ("", "") if index else (name, f"{nodes:,}" if nodes else "-")
-            yield *head, case, str(len(pairs)), _change(pairs, "loss"), _change(pairs, "seconds")
+            changes = _change(pairs, "loss"), _change(pairs, "seconds")
+            yield *head, case, str(pairs[0][0]["steps"]), str(len(pairs)), *changes
