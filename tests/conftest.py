@@ -99,12 +99,11 @@ def seeded_generators() -> None:
 
 @pytest.fixture
 def equal_speeds(monkeypatch) -> None:
-    """Makes all ranks in this process count as equally fast, and no round as held up.
+    """Makes all ranks in this process count as equally fast.
 
     Threads run at arbitrary speeds, so a test of their weights or learning rates needs it.
     """
     monkeypatch.setattr("lasgd.library.core.speed_weighting.EQUAL_SPEED", 0.0)
-    monkeypatch.setattr("lasgd.library.core.backlog.MIN_STEPS", float("inf"))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -38,12 +38,11 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.lab.simulator.cluster import SimulatedCluster
-from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from shared import small_images, stored_runs
 from shared.ablation_mechanisms import MECHANISMS
 from shared.ablation_tables import DEFAULT, comparisons
 from shared.development_clusters import CLUSTERS, Cluster
-from shared.development_runs import STEP_S, train_lasgd
+from shared.development_runs import train_lasgd
 from shared.development_tasks import IMAGE_TASKS, Task, find_task
 from shared.reporting import Bar, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns
@@ -51,14 +50,7 @@ from shared.stored_runs import Runs, StoredRuns
 STEPS = 400
 QUICK_STEPS = 60
 
-OUTAGE_BEGIN = 0.3
-OUTAGE_STEPS = 150
-"""An outage holds up the round at this fraction of the run for this many local steps."""
-OUTAGE = ", with an outage"
-
 ALL_CLUSTERS = CLUSTERS | {
-    "2 ranks": Cluster((1, 1)),
-    "2 ranks, D = 400": Cluster((1, 1), 400),
     "2 ranks, with a pause": Cluster((1, 1), pause_steps=150),
     "4 ranks, D = 25": Cluster((1,) * 4, 25),
     "8 ranks, D = 25": Cluster((1,) * 8, 25),
@@ -90,21 +82,14 @@ def _tuned_lr(task: str, cluster: Cluster) -> float:
 
 
 @contextlib.contextmanager
-def _observing_rounds(outage_begin_s: float) -> Iterator[list[float]]:
-    """Yields the times at which simulated rounds end, and holds up the first after this time."""
+def _observing_rounds() -> Iterator[list[float]]:
+    """Yields a list that receives the times at which simulated rounds end."""
     finish = SimulatedCluster._finish_all_reduce
     ends_s = []
 
     def finish_observed(cluster: SimulatedCluster, joined: Any) -> None:
-        nonlocal outage_begin_s
-        clock = cluster.clock
-        if clock.now_s < outage_begin_s:
-            ends_s.append(clock.now_s)
-            finish(cluster, joined)
-        else:
-            outage_begin_s = math.inf
-            retry = ScheduledCall(finish_observed, cluster, joined)
-            clock.at(clock.now_s + OUTAGE_STEPS * STEP_S, retry)
+        ends_s.append(cluster.clock.now_s)
+        finish(cluster, joined)
 
     with mock.patch.object(SimulatedCluster, "_finish_all_reduce", finish_observed):
         yield ends_s
@@ -114,13 +99,11 @@ def train(variant: str, case: str, seed: int, images: Path, is_quick: bool) -> d
     """Trains one case without the mechanism `variant`, or with all if that is DEFAULT."""
     task_name, label = case.split(" | ")
     task = _task(task_name, images, is_quick)
-    cluster = ALL_CLUSTERS[label.removesuffix(OUTAGE)]
-    has_outage = label.endswith(OUTAGE)
-    outage_begin_s = OUTAGE_BEGIN * task.steps * STEP_S if has_outage else math.inf
+    cluster = ALL_CLUSTERS[label]
     lr = _tuned_lr(task_name, cluster)
 
     record: dict[str, Any] = {"lr": lr, "steps": task.steps}
-    with _observing_rounds(outage_begin_s) as ends_s, contextlib.ExitStack() as patches:
+    with _observing_rounds() as ends_s, contextlib.ExitStack() as patches:
         if variant != DEFAULT:
             record["nodes"] = sum(map(source_nodes, MECHANISMS[variant].source))
             for target, value in MECHANISMS[variant].patches.items():

@@ -127,19 +127,10 @@ MECHANISMS = {
         {f"{SPEEDS}.INITIAL_STEPS": 0.0, f"{SPEEDS}.MIN_TIMED_STEPS": 0},
         [f"transformer | {VERY_UNEQUAL}", f"convnet | {VERY_UNEQUAL}"],
     ),
-    "a low weight after a long pause": Mechanism(
-        {f"{SPEEDS}.PAUSED_SPEED": 0.0},
-        ["transformer | 2 ranks, with a pause", "convnet | 2 ranks, with a pause"],
-    ),
     "the others carry the momentum of a rank without an update": Mechanism(
         {f"{FORMAT}.RoundFormat.update_senders": _nothing},
         [f"transformer | {VERY_UNEQUAL}", f"transformer | {UNEQUAL}, D = 400"],
         [f"{FORMAT}.RoundFormat.update_senders"],
-    ),
-    "a backlog is sent one round later": Mechanism(
-        {f"{CORE}backlog.MIN_STEPS": math.inf},
-        ["transformer | 2 ranks, D = 400, with an outage", "convnet | 2 ranks, with an outage"],
-        [f"{CORE}backlog"],
     ),
     # Slow links
     "more fragments on slow links": Mechanism(

@@ -20,9 +20,7 @@ pytestmark = pytest.mark.processes
 
 LOOP = """
 import multiprocessing, os, signal, sys, time, torch, lasgd
-from lasgd.library.core import backlog
 
-backlog.MIN_STEPS = float("inf")  # a round that a busy machine holds up must not change the weights
 name, model = sys.argv[1], torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=1.0)

@@ -35,8 +35,6 @@ def weighted_by_speed(
 ) -> AllReduceInput:
     """Returns `sent` with this rank's weight, which is below 1 if it is slower than others."""
     weight = run_state.speeds.weight(replica.counters.rank, sent.has_update)
-    if run_state.end is not None:  # no further status table will account for a backlog
-        weight *= run_state.backlog.weight_of(replica.counters)
     if weight == 1.0:
         return sent
     return replace(sent, weight=sent.weight * weight)

@@ -134,8 +134,6 @@ def average_fragment(
     """Runs one round on the next fragment: snapshot, average and correct."""
     fragment = replica.next_fragment(run_state.fragments)
 
-    # The steps during a round that was held up are sent a round later.
-    withholds_update = run_state.backlog.steps_of(replica.counters) > 0
     # Outer momentum would also amplify the masks or clamps that a script keeps applying.
     momentum = 0.0 if run_state.writes.are_recurring else settings.outer_momentum
 
@@ -143,7 +141,7 @@ def average_fragment(
     # m' instead, which is safe because the correction is relative to what was sent. A rank that has
     # diverged sends weight 0, and recovers from the other ranks' mean.
     exponents = run_state.scales.exponents
-    sent = replica.snapshot_of_copy(fragment, momentum, exponents, withholds_update)
+    sent = replica.snapshot_of_copy(fragment, momentum, exponents)
     sent = weighted_by_speed(sent, replica, run_state)
     if any(beta for _, beta in sent.momenta):  # otherwise every step reaches the mean in full
         sent = replace(sent, decay=run_state.round_format.decay)

@@ -144,7 +144,6 @@ class Replica:
         fragment: ModelFragment,
         momentum: float = 0.0,
         exponents: Mapping[str, int] | None = None,
-        withholds_update: bool = False,
     ) -> AllReduceInput:
         """Returns the snapshot s of a fragment, when its round begins. It never waits for a copy.
 
@@ -155,7 +154,7 @@ class Replica:
             the rank is recovering           s = 0, with weight 0
 
         `momentum` is as in `correct`, and `exponents` are the agreed scales (update_scales.py).
-        With `withholds_update`, or after an external write, no copy is usable. The result is valid
+        After an external write, no copy is usable. The result is valid
         until the next snapshot.
         """
         store = self.store
@@ -167,8 +166,6 @@ class Replica:
                 self.fences.before_communicator_access()
                 self.writes.report()
                 has_copy = entry.is_readable and not self.writes.is_holding
-                if withholds_update and self.latest_mean is not None:
-                    has_copy = False
                 if has_copy:
                     entry.read_copy()  # s <- copy of x + r
                     self.fences.after_communicator_access()

@@ -40,7 +40,6 @@ import numpy as np
 
 from lasgd.library.core import status_table
 from lasgd.library.core.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.library.core.backlog import Backlog
 from lasgd.library.core.codecs import Codec
 from lasgd.library.core.communication_controller import CommunicationController
 from lasgd.library.core.end_plan import EndPlan, EndReason
@@ -89,7 +88,7 @@ class SharedRunState:
     __slots__ = (
         *PARTS,
         *("budget", "round", "samples", "resumed_samples", "elapsed_s"),
-        *("sample_schedule", "shard_weighting", "backlog", "_last_outcome"),
+        *("sample_schedule", "shard_weighting", "_last_outcome"),
     )
 
     def __init__(
@@ -147,7 +146,6 @@ class SharedRunState:
 
         self.membership = RunMembership(members or range(world_size))
         self.speeds = speeds or SpeedWeighting(weights_by_speed, has_outer_momentum)
-        self.backlog = Backlog(self.speeds.recent, steps_per_round, is_enabled=weights_by_speed)
         self.pace = RoundPace(steps_per_round)
         self.round_format = RoundFormat(
             CommunicationController(wire, fragments, min_fragments, *model_size),
@@ -178,7 +176,7 @@ class SharedRunState:
 
         # First, record what the table says about the ranks and the link.
         self.speeds.update(self.members, table)
-        self._update_progress(table)  # after the step counts, on which `own_progress` relies
+        self._update_progress(table)
         self._update_pace(table)
         self.round_format.update_senders(table)
         if self.shard_weighting is not None:
@@ -298,15 +296,6 @@ class SharedRunState:
     def progress(self) -> float:
         """The fraction of the budget that all ranks have used as of the latest round, in [0, 1]."""
         return min(1.0, self.budget.used(self.samples, self.elapsed_s))
-
-    def own_progress(self, counters: RankCounters) -> float | None:
-        """Returns the `progress` including a rank's backlog, or None without one. Thread-safe."""
-        # `agree` clears a backlog before it counts its samples, so this order counts none twice.
-        samples = self.samples
-        steps = self.backlog.steps_of(counters)
-        if not steps:
-            return None
-        return min(1.0, self.budget.used(samples + steps * counters.batch_size, counters.elapsed_s))
 
     @property
     def expected_samples(self) -> int:

@@ -21,24 +21,21 @@ f_i = c, which keeps c near 1.
 A rank is slower only if both its recent step count and its reported step time say so. The count
 alone would discount the steps of a rank that has just paused, and the step time alone would trust
 any report. A rank without new weights has the speed of its count, so one that pauses stops diluting
-the others. After a long pause its first updates are stale, so its weight follows the count until
-that has begun to recover.
+the others.
 
 It is a part of `SharedRunState`.
 """
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.recent_steps import RecentSteps
-from lasgd.library.core.status_header import RankStatusField, flags_by_rank
+from lasgd.library.core.status_header import RankStatusField
 from lasgd.library.core.status_table import typical_step_s, unhealthy_ranks
 
 WINDOW_STEPS = 20.0
@@ -52,9 +49,6 @@ EQUAL_SPEED = 0.75
 """A rank that reaches this fraction of the highest speed counts as equally fast."""
 TOLERANCE = 1.2
 """A speed is kept while it is within this factor of the measured one."""
-
-PAUSED_SPEED = 0.15
-"""A rank has paused for long if its count is below this fraction of what its step time suggests."""
 
 MIN_TOTAL_WEIGHT = 0.25
 """No weight is below this divided by the world size. That limits how far a rank can dominate the
@@ -93,7 +87,7 @@ class SpeedWeighting:
         """Unless it `is_enabled`, all ranks count as equally fast."""
         self._is_enabled = is_enabled
         self._has_outer_momentum = has_outer_momentum
-        self.recent = RecentSteps(WINDOW_STEPS, INITIAL_STEPS)
+        self._recent = RecentSteps(WINDOW_STEPS, INITIAL_STEPS)
         self._min_weight = 0.0
         # A missing rank has the value 1. The dicts are replaced instead of modified, because other
         # threads read them.
@@ -133,8 +127,8 @@ class SpeedWeighting:
         if not self._is_enabled:
             return
         totals = dict(zip(members, table[:, RankStatusField.LOCAL_STEPS].tolist(), strict=True))
-        self.recent.update(totals)
-        counts = self.recent.counts
+        self._recent.update(totals)
+        counts = self._recent.counts
         # A rank that is catching up does not contribute yet, so it cannot make others look slow.
         unhealthy = unhealthy_ranks(table, members)
         contributing = [rank for rank in members if rank not in unhealthy] or members
@@ -156,13 +150,6 @@ class SpeedWeighting:
             if is_slower and totals[rank] >= MIN_TIMED_STEPS:
                 speeds[rank] = max(measured[rank], fastest_step_s / step_s[rank])
         self._update_weights(speeds)
-
-        # A rank that has paused keeps its learning rate, because its next steps have the usual
-        # pace. One that is leaving takes no steps either, but is still sending its last ones.
-        is_staying = ~flags_by_rank(table, RankRequestFlags.LEAVING)
-        staying = itertools.compress(members, is_staying)
-        paused = [rank for rank in staying if measured[rank] < PAUSED_SPEED * speeds[rank]]
-        self._weights = self._weights | {rank: self._weight_at(measured[rank]) for rank in paused}
 
     def _update_counted_speeds(self, measured: Mapping[int, float]) -> None:
         speeds = {}
@@ -196,11 +183,11 @@ class SpeedWeighting:
         """Returns this part's entries of a `RunStateDict`."""
         # The weights and the factors are left out, because every status table has them anew.
         return {
-            "recent_steps": self.recent.state_dict(),
+            "recent_steps": self._recent.state_dict(),
             "speeds": list(self._counted_speeds.items()),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads this part's entries of a `RunStateDict`."""
-        self.recent.load_state_dict(state["recent_steps"])
+        self._recent.load_state_dict(state["recent_steps"])
         self._counted_speeds = dict(state["speeds"])

@@ -90,7 +90,6 @@ class RankRuntime:
         )
         self._checks = UsageChecks(plan, context, self.ensure_started)
 
-        self._min_progress = 0.0
         self._error_at_start: BaseException | None = None
         self._register_with_process()
 
@@ -123,13 +122,7 @@ class RankRuntime:
     @property
     def progress(self) -> float:
         """Implements `Averaging.progress`."""
-        state = self.loop_state
-        # A schedule must not stall while another rank holds up a round, least of all in its
-        # warm-up. The ranks of a node need equal values, so they have only the shared one.
-        if self.role.is_alone:
-            own_progress = state.own_progress(self.counters) or 0.0
-            self._min_progress = max(self._min_progress, own_progress)
-        return max(state.progress, self._min_progress)
+        return self.loop_state.progress
 
     @property
     def finished(self) -> bool:

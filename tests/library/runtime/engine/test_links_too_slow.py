@@ -85,7 +85,7 @@ def progress_at_warning(
         round_s = 0.01 + transfer_s * load + generator.exponential(jitter_s)
         elapsed_s += max(0.1, round_s)
         state.agree(AllReduceResult(None, torch.from_numpy(table)))
-        warnings.check(table)
+        warnings.check_link(table)
         if ADVICE in caplog.text:
             return state.progress
     return None

@@ -63,31 +63,17 @@ def test_without_adapted_steps_every_step_has_the_same_weight():
     assert progress == pytest.approx((1 + 0.1) / 2, abs=0.03)
 
 
-def warm_up_and_decay(progress: float) -> float:
-    return 0.01 * min(progress, 1 - progress)
-
-
-# With the larger model, the first rounds are sparse.
-@pytest.mark.parametrize("size", [8, 2**15])
-@pytest.mark.parametrize("late_steps", [0.8 * STEPS, 1.5 * STEPS])
-def test_the_steps_before_a_late_rank_begins_follow_the_schedule_and_count_once(late_steps, size):
-    def script(machine: Machine) -> tuple[float, list[float]]:
-        slope = Slope("SGD with momentum", size)
-        progress = []
+@pytest.mark.parametrize(("late_steps", "warnings"), [(5, 0), (0.8 * STEPS, 1), (1.5 * STEPS, 1)])
+def test_a_rank_that_is_late_for_much_of_the_run_causes_a_warning(late_steps, warnings):
+    def script(machine: Machine) -> float:
+        slope = Slope("SGD with momentum")
         with lasgd.attach(slope.model, slope.optimizer, seconds=20, batch_size=1) as averaging:
             machine.compute(late_steps * machine.index)
             while not averaging.finished:
-                progress.append(averaging.progress)
-                slope.optimizer.param_groups[0]["lr"] = warm_up_and_decay(progress[-1])
                 machine.compute()
                 slope.step()
-        return slope.distance, progress
+        return slope.distance
 
-    alone = Slope("SGD with momentum")
-    for step in range(STEPS):
-        alone.optimizer.param_groups[0]["lr"] = warm_up_and_decay(step / STEPS)
-        alone.step()
-    distance, progress = run_script(script, (0.1, 0.1)).values[0]
-    assert progress == sorted(progress)
-    # The late rank keeps a small weight, and the first steps are not known to be a backlog.
-    assert 0.75 < distance / alone.distance < 1.05
+    results = run_script(script, (0.1, 0.1))
+    assert results.values[0] == results.values[1] > 0
+    assert sum("round 1 was held up" in warning for warning in results.warnings) == warnings

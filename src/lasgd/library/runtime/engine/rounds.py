@@ -79,6 +79,8 @@ class RoundExecutor:
         sent = request.sent
         header = self._own_header(sent)
 
+        counters = context.replica.counters
+        earlier_samples = counters.samples
         begin_s = time.perf_counter()
         timeout_s = context.timeout_s
         if self.arrived_s is None:
@@ -88,7 +90,8 @@ class RoundExecutor:
         mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
 
         check_header(header.numpy(), context.run_state.members)
-        self._warnings.check(header.numpy())
+        self._warnings.check_link(header.numpy())
+        self._warnings.check_delay(arrived_s - begin_s, counters.samples - earlier_samples)
         context.peer_stats.update(header)
         if sent.values.numel():  # otherwise only the header was sent
             context.record_interval("round", begin_s, arrived_s)

@@ -1,4 +1,4 @@
-"""Warns if the link is too slow for the run."""
+"""Warns if the link is too slow for the run, or if a round was held up for much of it."""
 
 from __future__ import annotations
 
@@ -20,23 +20,42 @@ CONFIRMING_PROGRESS = 0.1
 """Jitter can look like a slow link until the sparsity has changed. So the link must look too slow
 for this many rounds in a row, or for this fraction of the budget, or at the end of the run."""
 
+MIN_HELD_S = 10.0
+MIN_HELD_PROGRESS = 0.1
+"""A round was held up for too long if it has taken this many seconds, in which the ranks have used
+this fraction of the budget."""
+
 
 class RoundWarnings:
-    """Logs that warning once. Runs on the communicator thread."""
+    """Logs each warning once. Runs on the communicator thread."""
 
     def __init__(self, rank: int, run_state: SharedRunState):
         self._rank = rank
         self._run_state = run_state
         self._has_reported_link = False
+        self._has_reported_delay = False
         # The round and the progress at which the link has last looked fast enough.
         self._last_sufficient = (0, 0.0)
 
-    def check(self, table: np.ndarray) -> None:
-        """Checks the run state after a round, whose status is `table`."""
-        if not self._has_reported_link:
-            self._warn_if_link_too_slow(table)
+    def check_delay(self, duration_s: float, own_samples: int) -> None:
+        """Checks a round of `duration_s`, during which this rank has trained on `own_samples`."""
+        if self._has_reported_delay or duration_s < MIN_HELD_S or not own_samples:
+            return
+        state = self._run_state
+        if state.budget.used(own_samples * state.world_size, duration_s) >= MIN_HELD_PROGRESS:
+            self._has_reported_delay = True
+            # Only the ranks that have trained meanwhile know of it, so each of them warns.
+            logging.getLogger("lasgd").warning(
+                f"rank {self._rank}: round {state.round + 1} was held up for {duration_s:.0f} s, "
+                "which is much of this run. The ranks have trained separately and the schedule has "
+                "stood still meanwhile, so the final model may be worse. If a rank has started "
+                "late, compile the model and load the data before attach, or train for longer"
+            )
 
-    def _warn_if_link_too_slow(self, table: np.ndarray) -> None:
+    def check_link(self, table: np.ndarray) -> None:
+        """Checks the run state after a round, whose status is `table`."""
+        if self._has_reported_link:
+            return
         state = self._run_state
         transfers = self._insufficient_transfers(table)
         if transfers is None:
@@ -48,9 +67,10 @@ class RoundWarnings:
             or state.progress - since_progress >= CONFIRMING_PROGRESS
             or state.has_final_average
         )
-        if is_confirmed:
-            self._has_reported_link = True
-            self._warn_on_lowest_rank(
+        self._has_reported_link = is_confirmed
+        # All ranks derive the same warning from the shared run state.
+        if is_confirmed and self._rank == state.members[0]:
+            logging.getLogger("lasgd").warning(
                 f"the link is too slow for this run: it can carry only {transfers:.0%} of the "
                 "model's bytes in that time, so the final model is likely to be worse than that of "
                 "the fastest machine alone. Use that machine alone, leave out the one with the "
@@ -68,8 +88,3 @@ class RoundWarnings:
         if expected_speedup(combined_speed(table), transfers) >= MIN_SPEEDUP:
             return None
         return transfers
-
-    def _warn_on_lowest_rank(self, message: str) -> None:
-        # All ranks derive the same warning from the shared run state.
-        if self._rank == self._run_state.members[0]:
-            logging.getLogger("lasgd").warning(message)
