@@ -14,11 +14,10 @@ from idle_ranks import simulate
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import parse_condition
-from lasgd.lab.simulator.cluster import SimulatedCluster
+from lasgd.lab.simulator.cluster import STATUS_ROW_BYTES, SimulatedCluster
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.status_header import RankStatusField
 
 VECTOR = ModelSize(10_000)
 
@@ -53,7 +52,7 @@ def fragments_of(outcome: SimulatedCluster) -> int:
 def test_a_quantized_round_sends_as_many_bytes_as_its_codes_have():
     def bytes_per_round(wire):
         outcome = simulate(plan(wire=wire, fragments=1, network=NetworkModel(4, 1e5), steps=200))
-        header = 4 * len(RankStatusField) * 8
+        header = 4 * STATUS_ROW_BYTES
         return outcome.ranks[0].bytes_sent / outcome.rounds / 1.5 - header
 
     # The last average is exact, whatever the format. int8 has four chunks of ten blocks each.
@@ -132,7 +131,7 @@ def test_lasgd_keeps_the_throughput_of_ranks_that_do_not_communicate():
 def test_what_synchronous_sgd_waits_is_what_its_step_is_longer_by():
     network = NetworkModel(4, 1e5)
     outcome = simulate(plan("sync_sgd", network=network))
-    round_s = network.all_reduce_s(VECTOR.nbytes + 4 * 8 * len(RankStatusField))
+    round_s = network.all_reduce_s(VECTOR.nbytes + 4 * STATUS_ROW_BYTES)
     assert steps_per_s(outcome) == pytest.approx(4 / (0.1 + round_s)), (
         "40 kB fit one bucket: nothing overlaps"
     )

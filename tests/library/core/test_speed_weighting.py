@@ -129,9 +129,9 @@ def test_ranks_that_pause_stop_counting_and_resume_with_ordinary_steps():
     ranks = Ranks(4).run((1, 1, 1, 1)).run((1, 0, 0, 0), rounds=1000)
     assert ranks.weighting.weight(1, has_update=False) == 1 / 16
     assert ranks.weighting.effective_ranks(ranks.members) < 1.25
-    for _ in range(48):
-        assert ranks.weights == ranks.lr_scales == [1, 1, 1, 1]
+    for _ in range(60):
         ranks.run((1, 1, 1, 1), rounds=1)
+        assert ranks.weights == ranks.lr_scales == [1, 1, 1, 1]
     assert ranks.weighting.effective_ranks(ranks.members) == 4
 
 

@@ -61,6 +61,10 @@ from lasgd.library.core.replica_distance import mean_replica
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.status_header import RankStatusField, header_row
 
+STATUS_ROW_BYTES = 88
+"""What a round is charged for each rank's status. It is fixed, so that stored simulations can be
+repeated bit for bit after a column has been added or removed."""
+
 
 @dataclass(frozen=True)
 class CommunicationModel:
@@ -121,6 +125,7 @@ class SimulatedCluster:
         self._all_reduce_bytes_sent = 0  # per rank
         self._first_bucket_s = 0.0  # when the slowest rank had filled its first gradient bucket
         self._header = torch.zeros(len(ranks), len(RankStatusField), dtype=torch.float64)
+        self._header_bytes = len(ranks) * STATUS_ROW_BYTES
 
     @property
     def now_s(self) -> float:
@@ -354,12 +359,12 @@ class SimulatedCluster:
         if request.exact:
             self._check_end(joined[0].run_state)
         all_reduce_s = self._communication.all_reduce_s
-        end_s = now_s + all_reduce_s(n_bytes, self._header.nbytes)
+        end_s = now_s + all_reduce_s(n_bytes, self._header_bytes)
         if request.sent.is_gradient:
             # DDP begins during the backward pass. It finishes with the last bucket or with the
             # whole vector, whichever is later (see ddp_buckets.py).
             last_bucket_bytes = self._communication.buckets.last_bytes(n_bytes)
-            last_bucket_end_s = now_s + all_reduce_s(last_bucket_bytes, self._header.nbytes)
+            last_bucket_end_s = now_s + all_reduce_s(last_bucket_bytes, self._header_bytes)
             whole_vector_end_s = self._first_bucket_s + end_s - now_s
             end_s = min(end_s, max(last_bucket_end_s, whole_vector_end_s))
             self._first_bucket_s = 0.0
@@ -385,7 +390,7 @@ class SimulatedCluster:
             # No replica ever equals a background mean, so it is taken from the round itself.
             assert mean.values is not None
             collector.take(request.sent.begin, mean.values, run_state)
-        n_bytes = self._all_reduce.wire_bytes(request) + self._header.nbytes
+        n_bytes = self._all_reduce.wire_bytes(request) + self._header_bytes
         self._all_reduce_bytes_sent += ring_bytes_sent(n_bytes, len(joined))
         for coroutine in joined:
             coroutine.arrived_s = now_s
