@@ -70,12 +70,9 @@ def test_four_ranks_form_two_nodes_and_a_stopped_run_resumes(tmp_path):
     assert run.settings["nodes"] == 2
     assert run.resumed_from_samples and 0 < run.resumed_from_samples < SAMPLES
     assert [node.rank for node in run.ranks] == [0, 2]
-    assert (
-        SAMPLES
-        <= run.samples
-        == sum(run.counted.values())
-        <= sum(node.samples for node in run.ranks)
-    )
+    counted = sum(run.counted.values())
+    assert SAMPLES <= run.samples == run.resumed_from_samples + counted
+    assert counted <= sum(node.samples for node in run.ranks)
     assert len(read_lines(out / "metrics.jsonl")) >= 3
     assert run.final is not None and run.final.top1 > 0.5, "such runs end at 0.84 to 0.88"
 

@@ -12,11 +12,10 @@ from lasgd.lab.compare.plan import ComparisonPlan, to_cli_options
 from lasgd.lab.compare.results import RunResult, first_crossing
 from lasgd.library.run_folder.records import environment, write_json_atomically
 from lasgd.library.system.terminal import quote_command
+from lasgd.recipe.display.summary import OVERRUN_LIMIT
 
 TARGET_FRACTION = 0.95
 """The default target accuracy, as a fraction of the reference's final accuracy."""
-MAX_PADDING_OVERRUN = 0.02
-"""A run in which more of the steps exceeded the condition's `step=` does not represent it."""
 
 _COLUMNS = ("entry", "lr", "seconds to target", "speed-up", "top-1, %", "samples/s", "waited, %")
 
@@ -123,7 +122,7 @@ def _warnings(plan: ComparisonPlan, results: Sequence[RunResult]) -> Iterator[st
             yield f"{run.label} has failed with seed {run.seed}: {run.error}."
         if run.lr is not None and run.lr in (min(plan.lr_grid), max(plan.lr_grid)):
             yield f"The learning rate of {run.label} is at an end of --lr-grid. Extend the grid."
-        if run.padding_overrun > MAX_PADDING_OVERRUN:
+        if run.padding_overrun > OVERRUN_LIMIT:
             yield (
                 f"The times of {run.label} are too long, because its steps have exceeded step=. "
                 "Use a longer step, a smaller model or fewer ranks."

@@ -142,8 +142,8 @@ class RunRecord(_JsonRecord):
     error: str | None = None
     health: list[HealthEvent] = []
     counted: dict[int, int] = {}
-    """The samples of each rank, as of the latest round in which it took part; they add up to
-    `samples`."""
+    """The samples of each rank, as of the latest round in which it took part. With
+    `resumed_from_samples`, they add up to `samples`."""
     members: list[MemberEvent] = []
     """The membership changes of an elastic run."""
     skipped_images: list[str] = []
