@@ -16,10 +16,11 @@ import copy
 import hashlib
 import itertools
 import math
-from collections.abc import Container, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Container, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
+from operator import getitem, methodcaller
 from typing import NamedTuple
 
 import torch
@@ -144,6 +145,40 @@ class TensorSlot:
         return torch.zeros(self.shape, dtype=self.dtype, device=self.device)
 
 
+class MemoryWatch:
+    """Tells whether views of some tensors are still valid. Training thread only.
+
+    It is asked at every step, so its loops over the tensors run no Python code.
+    """
+
+    def __init__(self, slots: Sequence[TensorSlot]):
+        self._slots = slots
+        self._owners = [slot.owner for slot in slots]
+        self._keys = [slot.key for slot in slots]
+        self._holders: list[str] = []  # the attribute of each owner that holds the tensor
+        self._recorded: list[int] | None = None
+
+    def record(self) -> None:
+        """Records the memory of the tensors, after their views have been created."""
+        self._holders = [
+            "_parameters" if slot.key in slot.owner._parameters else "_buffers"
+            for slot in self._slots
+        ]
+        self._recorded = self._read()
+
+    def has_changed(self) -> bool:
+        """Returns whether any tensor was reassigned, resized or removed since `record`."""
+        try:
+            return self._read() != self._recorded
+        except (KeyError, AttributeError):
+            return True
+
+    def _read(self) -> list[int]:
+        holders = map(getattr, self._owners, self._holders)
+        tensors = list(map(getitem, holders, self._keys))
+        return [*map(methodcaller("data_ptr"), tensors), *map(methodcaller("numel"), tensors)]
+
+
 @dataclass(frozen=True, eq=False)
 class TensorRowRange:
     """The slice of one tensor, along its first dimension, that belongs to a fragment."""
@@ -164,7 +199,8 @@ class TensorRowRange:
 
     def live(self) -> Tensor:
         """Returns a view of this row range in the model's current tensor."""
-        return self.view(self.slot.values())
+        # Detached, it holds no reference to the tensor, which would count as a use by autograd.
+        return self.view(self.slot.values().detach())
 
     def view(self, tensor: Tensor) -> Tensor:
         """Returns a view of this row range in `tensor`, which is shaped like the model's."""

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from lasgd.library.core.flat_layout import (
+    MemoryWatch,
     ModelFragment,
     Section,
     TensorRowRange,
@@ -22,7 +23,8 @@ MEAN_TOLERANCE = 1e-6
 """The rounding error of a float32 mean of equal values."""
 
 
-class ForeachGroup(NamedTuple):
+@dataclass(eq=False)
+class ForeachGroup:
     """The tensors of one `torch._foreach_*` call, with their views of the flat buffers."""
 
     section: Section
@@ -31,12 +33,20 @@ class ForeachGroup(NamedTuple):
     residual: list[Tensor]
     floors: list[Tensor]  # for `add_to_buffers`; empty for parameters
 
+    def __post_init__(self) -> None:
+        self._watch = MemoryWatch([rows.slot for rows in self.rows])
+        self._tensors: list[Tensor] = []
+
     def tensors(self) -> list[Tensor]:
         """Returns views of the model's tensors in this group.
 
         Only the training thread may access them.
         """
-        return [rows.live() for rows in self.rows]
+        if self._watch.has_changed():
+            with torch.inference_mode(False):
+                self._tensors = [rows.live() for rows in self.rows]
+            self._watch.record()
+        return self._tensors
 
     def views_in(self, tensors: Mapping[str, Tensor]) -> list[Tensor]:
         """Returns this group's views of `tensors`, which are named and shaped like the model's."""

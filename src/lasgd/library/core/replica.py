@@ -294,7 +294,9 @@ class Replica:
             if not self.sends_from_device:
                 received = self.store.from_host(received)
             views.round_ones(received)
-            momenta = _momenta(fragment, momentum, self.hooks.momentum_limit)
+            momenta = []
+            if momentum:  # the snapshot has usually looked them up already
+                momenta = sent.momenta or _momenta(fragment, momentum, self.hooks.momentum_limit)
             if sent.weight:
                 self._report_mean(views, received, momenta, outcome.is_sparse)
             mean = self._apply_boost(views, received, outcome, boost, momentum)

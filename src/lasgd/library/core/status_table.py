@@ -24,10 +24,9 @@ _REPORT_COLUMN = SAMPLER_COLUMN + 2  # after the size and the hash of the datase
 
 def is_requested(table: np.ndarray, request: RankRequestFlags) -> bool:
     """Returns whether any rank has set the flag `request`."""
-    requests = table[:, RankStatusField.REQUESTS]
-    if not requests.any():
-        return False
-    return any(int(flags) & request for flags in requests.tolist())
+    # A round asks this many times, and NumPy and IntFlag are slow for so few values.
+    mask = int(request)
+    return any(int(flags) & mask for flags in set(table[:, RankStatusField.REQUESTS].tolist()))
 
 
 def has_health(table: np.ndarray, *states: Health) -> bool:

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.library.common import devices
-from lasgd.library.core.flat_layout import FlatLayout, Section, TensorSlot
+from lasgd.library.core.flat_layout import FlatLayout, MemoryWatch, Section, TensorSlot
 
 RELATIVE_TOLERANCE = 1e-6
 """Smaller changes are rounding errors, as from undoing a perturbation."""
@@ -106,12 +106,13 @@ class _Fingerprinter:
 
     def __init__(self, slots: Sequence[TensorSlot], layout: FlatLayout):
         self.slots = sorted(slots, key=_is_large)
+        self._watch = MemoryWatch(self.slots)
         self._empty = torch.empty(0, dtype=layout.dtype, device=layout.device)
         self._create_views()
 
     def take(self, has_sums: bool) -> Tensor:
         """Returns the small tensors, and then the samples and the sums of the large ones."""
-        if self._read_addresses() != self._addresses:  # the script has assigned other tensors
+        if self._watch.has_changed():  # the script has assigned other tensors
             self._create_views()
         # Small tensors are the most numerous, and `cat` is fast if all its inputs are contiguous.
         parts = [self._empty, *self._small]
@@ -152,9 +153,6 @@ class _Fingerprinter:
                 changed.append(slot)
         return changed
 
-    def _read_addresses(self) -> list[int]:
-        return [slot.tensor().data_ptr() for slot in self.slots]
-
     @torch.inference_mode(False)
     def _create_views(self) -> None:
         """Creates views of the tensors, which stay valid while those keep their addresses."""
@@ -176,7 +174,7 @@ class _Fingerprinter:
         # The communicator may be reading these lists, so they are replaced and not modified.
         self._small = small
         self._samples = samples
-        self._addresses = self._read_addresses()
+        self._watch.record()
 
 
 def sampling_stride(size: int, samples: int) -> int:
