@@ -171,18 +171,18 @@ class Lighthouse(contextlib.AbstractContextManager):
             self._mark(bool(members))
             print_line(f"{time.strftime('%H:%M:%S')}  {status}")
 
-    def wait_unneeded(self) -> bool:
+    def wait_unneeded(self) -> str:
         """Serves the other machines after this one's ranks have exited.
 
-        Returns False if a signal has ended the wait.
+        Returns why the run has failed, or "" if it has not or if a signal has ended the wait.
         """
         notice = "this command keeps serving the other machines; Ctrl-C or SIGTERM stops it"
         for _ in poll_until_signal(notice):
             self.report()
             if not self.is_needed:
                 self._mark(False)
-                return True
-        return False
+                return self.machines.status.summary
+        return ""
 
     def _mark(self, is_serving: bool) -> None:
         with contextlib.suppress(OSError):

@@ -178,9 +178,7 @@ class RankLauncher:
         )
         if isinstance(self._lighthouse, Lighthouse):
             is_cancelled = self.supervisor.is_ending and not link.status.has_started
-            if is_cancelled or not self._lighthouse.wait_unneeded():
-                return ""
-            return self._lighthouse.machines.status.summary
+            return "" if is_cancelled else self._lighthouse.wait_unneeded()
         has_remote_leader = result.leader is not None and result.leader not in exit_codes
         if (result.state == "finished" and has_remote_leader) or result.state == "lost":
             return self._wait_leader(result.leader)

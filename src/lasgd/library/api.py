@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from torch import nn
 from torch.optim import Optimizer
 
-from lasgd.library.arguments import AttachArguments, check_for_role, parse_arguments
+from lasgd.library.algorithms import registry
+from lasgd.library.arguments import check_arguments, check_model, combine_models, unwrap_optimizers
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.common.rank_state_file import STATE_FILE
@@ -24,12 +26,13 @@ from lasgd.library.communication.transport.base import Transport
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.planning import shared_settings, wait_plan, wait_synchronized
 from lasgd.library.recording.trackers import Tracker
+from lasgd.library.run_files import RunFiles, create_run_files
 from lasgd.library.runtime.averaging import Averaging
-from lasgd.library.runtime.fallback_model import FallbackSaver
 from lasgd.library.runtime.launcher_link import LauncherLink
+from lasgd.library.runtime.membership.initial_sync import check_writable
 from lasgd.library.runtime.nodes.role_selection import wait_role
 from lasgd.library.runtime.rank_runtime import RankRuntime, close_previous_runs
-from lasgd.library.runtime.stop_signals import StopSignalHandler
+from lasgd.library.runtime.run_plan import RunArguments
 from lasgd.library.system.host import raise_open_file_limit
 
 if TYPE_CHECKING:
@@ -108,43 +111,57 @@ def attach(
             models.
         PeerError: If other ranks do not respond.
     """
-    arguments = parse_arguments(
-        model,
-        optimizer,
+    config = AveragingConfig() if config is None else config
+    if not isinstance(config, AveragingConfig):
+        raise ConfigurationError(
+            f"config should be a lasgd.AveragingConfig, got {type(config).__name__}"
+        )
+    resolved = registry.find(algorithm, config.algorithm_settings)
+    arguments = RunArguments(
+        optimizers=unwrap_optimizers(optimizer),
         samples=samples,
         seconds=seconds,
         batch_size=batch_size,
-        algorithm=algorithm,
+        algorithm=resolved,
         adapt_steps=adapt_steps,
         weighting=weighting,
         timeout_s=timeout_s,
-        run=run,
-        trackers=trackers,
-        config=config,
-        group=group,
+        config=replace(config, wire=resolved.wire(config.wire)),
     )
-    return _wait_attached(arguments)
+    is_elastic = group.is_elastic if isinstance(group, RankGroup) else bool(config.lighthouse)
+    check_arguments(arguments, is_elastic)
+    return _wait_attached(combine_models(model), arguments, create_run_files(run, trackers), group)
 
 
-def _wait_attached(arguments: AttachArguments) -> Averaging:
+def _wait_attached(
+    model: nn.Module, arguments: RunArguments, files: RunFiles, given: RankGroup | Transport | None
+) -> Averaging:
     """The steps of `attach`. Collective. If one fails, the other ranks learn why."""
-    files = arguments.files
+    config = arguments.config
+
+    def wait_group() -> RankGroup:
+        if given is None:
+            return connect(config, resumes=files.saves_checkpoints)
+        return given if isinstance(given, RankGroup) else RankGroup.from_transport(given)
+
     close_previous_runs(arguments.optimizers)
     with _explaining_out_of_memory(), ExitStack() as cleanup:
         # 1. Is this rank alone, or part of a multi-GPU node?
-        role = wait_role(arguments.model, arguments.config)
+        role = wait_role(model, config)
         _on_error(cleanup, role.close)
-        check_for_role(arguments, role)
+        role.check(arguments.algorithm, has_group=given is not None)
+        check_model(role.module, arguments.optimizers)
+        check_writable(role.module)
 
         # 2. Connect to the other members.
-        group = role.wait_group(arguments.config, lambda: _wait_group(arguments))
+        group = role.wait_group(config, wait_group)
         _on_error(cleanup, group.leave)
 
         # 3. Agree on the settings, and on the initial weights or a checkpoint.
-        plan = wait_plan(arguments, role, group)
-        files.open(plan, shared_settings(plan, arguments.adapt_steps))
+        plan = wait_plan(arguments, role, group, files)
+        files.open(plan, shared_settings(plan))
         _on_error(cleanup, files.release)
-        batch_sizes = wait_synchronized(plan, arguments)
+        batch_sizes = wait_synchronized(plan, files)
         files.wait_restored(plan)
 
         # 4. Create the background workers, and hook into the optimizers.
@@ -153,12 +170,12 @@ def _wait_attached(arguments: AttachArguments) -> Averaging:
         files.bind(runtime)
 
         # 5. Continue from the model of a run in progress, or with the progress of the checkpoint.
-        if group.is_joining:
-            runtime.wait_joined(plan.config.start_timeout_s)
-        runtime.workers.sync.wait_attached()
+        runtime.wait_attached()
         state = files.wait_resumed(runtime)
 
-        _link_to_launcher(runtime)
+        state_file = os.environ.get(STATE_FILE)
+        if state_file and group.is_elastic:  # under `lasgd run`
+            runtime.add_component(LauncherLink(runtime, Path(state_file)))
         return Averaging(runtime, state)
 
 
@@ -189,25 +206,6 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
             wait_transport(config.start_timeout_s, config.transport_factory)
         )
     return RankGroup(rendezvous, config.start_timeout_s)
-
-
-def _wait_group(arguments: AttachArguments) -> RankGroup:
-    if arguments.group is None:
-        return connect(arguments.config, resumes=arguments.files.saves_checkpoints)
-    if isinstance(arguments.group, RankGroup):
-        return arguments.group
-    return RankGroup.from_transport(arguments.group)
-
-
-def _link_to_launcher(runtime: RankRuntime) -> None:
-    """Under `lasgd run`, reports the rank's state, handles signals, and saves a lost model."""
-    state_file = os.environ.get(STATE_FILE)
-    if state_file and runtime.group.is_elastic:
-        saver = FallbackSaver(runtime)
-        launcher = LauncherLink(runtime, Path(state_file))
-        runtime.add_component(launcher)
-        runtime.add_component(StopSignalHandler(runtime, launcher, saver))
-        runtime.add_component(saver)
 
 
 @contextmanager

@@ -23,7 +23,6 @@ The other modules each implement one feature:
     mean_model.py              `Averaging.mean_model` and `Averaging.mean_weights`
     leadership.py              `Averaging.is_leader`
     seeding.py                 different random numbers on each rank
-    launcher_link.py           a rank's reports to `lasgd run`
-    stop_signals.py            leaving the run on SIGTERM or Ctrl-C
+    launcher_link.py           reporting to `lasgd run`, and leaving on SIGTERM or Ctrl-C
     fallback_model.py          saves a trained model that no script would save
 """

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Protocol
 
 from torch import Tensor, nn
 
+from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.runtime.data.batch_iterator import Batch
 from lasgd.library.runtime.monitoring.stats import TrainingStats
 from lasgd.library.runtime.rank_runtime import RankRuntime
@@ -210,7 +212,9 @@ class Averaging:
         interruption. With `final_average`, the run ends as if its budget were used, as suits early
         stopping.
         """
-        self.runtime.stop(final_average)
+        flag = RankRequestFlags.FINISH if final_average else RankRequestFlags.END
+        self.runtime.counters.request(flag)
+        self.runtime.communicator.begin()  # the request travels in a round
 
     def leave(self) -> None:
         """Makes this rank leave an elastic run, for example before a preemption. Signal-safe.
@@ -227,7 +231,14 @@ class Averaging:
         After a failure, or while an exception propagates through a `finally` block, it closes
         without waiting.
         """
-        self.runtime.finish()
+        runtime = self.runtime
+        if runtime.is_closed:
+            return
+        runtime.ensure_started()
+        error = sys.exception()
+        if error is runtime.error_at_start:  # the whole run is inside an `except` block
+            error = runtime.lifecycle.raised_failure
+        self._finish_unless(error)
 
     def close(self, reason: str | None = None) -> None:
         """Leaves the run immediately and removes all hooks. Idempotent.
@@ -239,7 +250,7 @@ class Averaging:
 
     def __enter__(self) -> Averaging:
         """Starts the averaging if necessary. Raises ConfigurationError if it is closed."""
-        self.runtime.check_open()
+        self.runtime.lifecycle.check_open()
         self.runtime.ensure_started()
         return self
 
@@ -247,4 +258,14 @@ class Averaging:
         self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
     ) -> None:
         """Waits for the final average and closes. After an exception, closes without waiting."""
-        self.runtime.finish_unless(error)
+        self._finish_unless(error)
+
+    def _finish_unless(self, error: BaseException | None) -> None:
+        try:
+            if error is None and not self.runtime.is_closed:
+                self.runtime.wait_end()
+        except BaseException as failure:
+            error = failure
+            raise
+        finally:
+            self.close(None if error is None else f"{type(error).__name__}: {error}")

@@ -11,11 +11,10 @@ from pathlib import Path
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.rank_state_file import withdraw_process
 from lasgd.library.run_folder.model_file import save_model
-from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
 
-class FallbackSaver(RuntimeComponent):
+class FallbackSaver:
     """Saves the leader's model in the two cases in which a run would succeed without any model.
 
     It does nothing if the run has a folder, which gets the model anyway.
@@ -30,7 +29,7 @@ class FallbackSaver(RuntimeComponent):
         self._rank = runtime.rank
         self._pid = os.getpid()
 
-    def wait_finalized(self) -> None:
+    def save_at_exit_if_needed(self) -> None:
         """Registers an exit handler if this rank leads a run that has lost rank 0."""
         if self._rank == self._run_state.members[0] != 0:
             atexit.register(self._save_if_leader_is_unused)

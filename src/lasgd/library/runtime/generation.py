@@ -129,7 +129,7 @@ class GenerationAveraging:
         ]
         self._hooks = OptimizerHooks(optimizers, self._before_step, self._after_step, False, self)
         context.lifecycle.move("start")
-        context.replica.counters.start_clock(time.perf_counter())
+        context.counters.start_clock(time.perf_counter())
         self._communicator.start()
 
     def _create_context(self, layout: FlatLayout, momentum: float) -> RankContext:
@@ -182,7 +182,7 @@ class GenerationAveraging:
         self._stepping = optimizer
         if optimizer is self._optimizers[0]:
             self._hooks.end_step(optimizer)  # if some of the others have not stepped
-            self._context.replica.counters.set_batch_size(samples)
+            self._context.counters.set_batch_size(samples)
 
     def after_step(self) -> None:
         """Call it after every `optimizer.step()`."""

@@ -28,13 +28,16 @@ class MeanModelProvider:
     def __init__(self, role: Role, workers: RankWorkers, ending: RunEnding):
         self._role = role
         self._model = role.module
-        self._workers = workers
+        self._sync = workers.sync
+        self._communicator = workers.communicator
+        self._write_monitor = workers.write_monitor
+        self._replica = workers.context.replica
+        self._run_state = workers.context.run_state
         self._context = workers.context
         self._ending = ending
         # The script may ask for the mean when the run is over but its loop is not. It may then
         # change the model again, so the final average is kept until `restore_final_average`.
         self._final_average: dict[str, Tensor] | None = None
-        self._final_vector: Tensor | None = None  # the same, while the model holds other weights
         self._copy: nn.Module | None = None
 
     @torch.inference_mode(False)
@@ -58,72 +61,57 @@ class MeanModelProvider:
 
     def apply_final_average(self) -> None:
         """Writes the completed final average into the model before the loop has ended."""
-        self._context.replica.final.apply()
+        self._replica.final.apply()
         self.keep_final_average()
 
     def keep_final_average(self) -> None:
         """Copies the model, which holds the final average, for `restore_final_average`."""
-        self._final_average = self._context.replica.layout.state_dict(self._model, None, False)
+        self._final_average = self._replica.layout.state_dict(self._model, None, False)
 
     def restore_final_average(self) -> None:
         """Applies the final average again if it was applied early, to undo later changes."""
         if self._final_average is not None:
-            if self._final_vector is not None:
-                self._warn_unless_swapped_back()
             _load(self._model, self._final_average)
             self._final_average = None
-            self._final_vector = None
-
-    def _warn_unless_swapped_back(self) -> None:
-        if names := self._workers.write_monitor.changed_parameters():
-            self._workers.warn(
-                f"{names[0]!r} was written after the last step, and the final average overwrites "
-                "it. Call averaging.finish() before changing the trained weights"
-            )
 
     @torch.no_grad()
     def _state_of(
         self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False
     ) -> dict[str, Tensor]:
         """Returns a state dict of `model` with the averaged tensors of `vector`, or its own."""
-        state = self._context.replica.layout.state_dict(model, vector, copies_frozen)
-        self._workers.sync.wait_mean_distributed(model, state, vector)
+        state = self._replica.layout.state_dict(model, vector, copies_frozen)
+        self._sync.wait_mean_distributed(model, state, vector)
         return state
 
     def _wait_if_finished(self) -> bool:
         """Waits for the final average if the run is over. Returns whether the model holds it."""
         is_open = self._context.lifecycle.phase is not LifecyclePhase.CLOSED
-        is_over = self._workers.sync.loop_state.end is not None
+        is_over = self._sync.loop_state.end is not None
         if is_over and is_open and not self._ending.has_finished:
-            self._wait_final_average()
+            if self._may_hold_other_weights():
+                return False
+            self._ending.wait_finished()
+            if self._ends_with_average:
+                self._final_average = self._state_of(self._model, None)
         return self._ending.has_finished and self._ends_with_average
 
     @property
     def _ends_with_average(self) -> bool:
-        return self._context.run_state.end not in (EndReason.STOP, EndReason.DEPARTED)
+        return self._run_state.end not in (EndReason.STOP, EndReason.DEPARTED)
 
-    def _wait_final_average(self) -> None:
-        # The script may have swapped in other weights, which must neither be averaged nor
-        # overwritten yet.
-        swapped = None
-        is_unwatched = self._context.run_state.writes.are_recurring
-        may_differ = is_unwatched or self._workers.write_monitor.changed_parameters()
-        if self._role.is_alone and may_differ:
-            swapped = self._state_of(self._model, None)
-        self._ending.wait_finished(reads_model=swapped is None)
-        if self._ends_with_average:
-            self._final_average = self._state_of(self._model, None)
-        if swapped is not None:
-            self._final_vector = self._context.replica.parameters()
-            _load(self._model, swapped)
+    def _may_hold_other_weights(self) -> bool:
+        """Returns whether the script may have swapped in weights, which must not be averaged."""
+        is_unwatched = self._run_state.writes.are_recurring
+        may_differ = is_unwatched or bool(self._write_monitor.changed_parameters())
+        return self._role.is_alone and may_differ
 
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None if the local model is to be used instead."""
         context = self._context
-        communicator = self._workers.communicator
+        communicator = self._communicator
         algorithm = context.algorithm
         if self._wait_if_finished():
-            return self._final_vector
+            return None
         # Before the first step all replicas are equal, and a follower gets its leader's mean.
         if not communicator.has_begun or not context.is_member:
             return None
@@ -134,30 +122,30 @@ class MeanModelProvider:
             )
 
         def is_over() -> bool:
-            context.replica.reader.serve()
+            self._replica.reader.serve()
             return communicator.ended.is_set()
 
         # If the algorithm averages within a step, no mean can arrive while this thread waits.
         timeout_s = 0 if algorithm.communicate is None else context.timeout_s
         begin_s = time.perf_counter()
         vector = context.means.wait_vector(timeout_s, is_over)
-        context.replica.counters.add_wait(time.perf_counter() - begin_s)
+        context.counters.add_wait(time.perf_counter() - begin_s)
         if vector is not None and vector.is_cpu:
             return vector
         if vector is not None:  # which only the communicator's stream may read
-            return context.replica.store.wait_mean_on_host(vector)
+            return self._replica.store.wait_mean_on_host(vector)
 
         # The run may have failed or finished during the wait.
         context.lifecycle.raise_failure()
         if self._wait_if_finished():
-            return self._final_vector
+            return None
         raise self._missing_mean_error()
 
     def _missing_mean_error(self) -> Exception:
         context = self._context
         where = context.lifecycle.where
         advice = "Evaluate this rank's model instead"
-        if self._workers.communicator.ended.is_set():
+        if self._communicator.ended.is_set():
             return ConfigurationError(
                 f"{where}: the run has ended early, and no mean was kept. {advice}"
             )

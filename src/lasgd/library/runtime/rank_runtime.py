@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import functools
-import logging
 import os
 import sys
 import time
@@ -12,11 +11,10 @@ import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-import torch
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.rank_counters import IntervalCallback, RankRequestFlags
+from lasgd.library.core.rank_counters import IntervalCallback
 from lasgd.library.core.replica_health import Health
 from lasgd.library.core.timeouts import NoProgressTimeout
 from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator, LoopPosition
@@ -25,7 +23,7 @@ from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.mean_model import MeanModelProvider
 from lasgd.library.runtime.monitoring.usage_checks import UsageChecks
-from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks, clear_state
+from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks
 from lasgd.library.runtime.run_ending import RunEnding
 from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
@@ -40,10 +38,10 @@ _attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["RankRuntime"]]()
 
 
 class RankRuntime:
-    """One rank's part in a run. Only the training thread calls its methods, unless they say so.
+    """Takes one rank's workers through the phases of a run, and calls them at each step.
 
-    A training loop uses it through `Averaging`. Checkpoints and recorders use
-    it directly, as `averaging.runtime`. It is not stable.
+    Only the training thread calls its methods, unless they say so. A script uses `Averaging`
+    instead, because this class is not stable.
     """
 
     def __init__(self, plan: RunPlan, batch_sizes: Mapping[int, int]):
@@ -61,18 +59,23 @@ class RankRuntime:
         """The reason why this rank left before the run finished, or None."""
 
         # The workers' optimizer hooks must precede ours, which may raise an error after a step.
-        self.workers = workers = RankWorkers(
-            plan, batch_sizes, self._reset_optimizers, lambda: self._hooks.is_in_use
-        )
+        self.workers = workers = RankWorkers(plan, batch_sizes, lambda: self._hooks.is_in_use)
         self.context = context = workers.context
         self.replica = context.replica
-        self.counters = context.replica.counters
+        self.counters = context.counters
         self.run_state = context.run_state
         self.lifecycle = context.lifecycle
         self.loop_state = workers.sync.loop_state
         """The progress of the run as the training loop sees it, equal on all ranks of a node."""
+        self.communicator = workers.communicator
         self.metrics_logger = workers.metrics_logger
-        self._hooks = self._create_hooks()
+        self._hooks = OptimizerHooks(
+            plan.optimizers,
+            self._before_step,
+            self._after_step,
+            plan.algorithm.averages_gradients,
+            workers.write_monitor,
+        )
 
         self.leadership = Leadership(
             plan.group, self.run_state, plan.role.is_member, plan.has_other_saver
@@ -90,17 +93,9 @@ class RankRuntime:
         )
         self._checks = UsageChecks(plan, context, self.ensure_started)
 
-        self._error_at_start: BaseException | None = None
+        self.error_at_start: BaseException | None = None
+        """The exception that the script was handling when the run started."""
         self._register_with_process()
-
-    def _create_hooks(self) -> OptimizerHooks:
-        return OptimizerHooks(
-            self.workers.optimizers,
-            self._before_step,
-            self._after_step,
-            self.algorithm.averages_gradients,
-            self.workers.write_monitor,
-        )
 
     def _register_with_process(self) -> None:
         self._pid = os.getpid()
@@ -143,7 +138,7 @@ class RankRuntime:
     @property
     def end_agreed_s(self) -> float | None:
         """The `time.perf_counter()` of the round in which the ranks agreed to finish, or None."""
-        return self.workers.communicator.end_agreed_s
+        return self.communicator.end_agreed_s
 
     @property
     def bytes_sent(self) -> int:
@@ -173,27 +168,18 @@ class RankRuntime:
         self.counters.start_clock(time.perf_counter())
         for component in self.workers.components:
             component.start()
-        self._error_at_start = sys.exception()
+        self.error_at_start = sys.exception()
 
     def ensure_started(self) -> None:
         """Calls `start` unless that has been done."""
         if self.lifecycle.phase is LifecyclePhase.READY:
             self.start()
 
-    def poll_workers(self) -> None:
-        """Raises a background thread's failure, and copies the weights that one is waiting for.
-
-        Every loop in which the training thread waits for the run must call it.
-        """
-        self.lifecycle.raise_failure()
-        self.replica.reader.serve()
-
-    def check_open(self) -> None:
-        """Raises ConfigurationError after `close`."""
-        if self.is_closed:
-            raise ConfigurationError(
-                "this averaging is closed; call lasgd.attach again for another run"
-            )
+    def wait_attached(self) -> None:
+        """Waits until this rank holds the model with which it begins. Raises PeerError."""
+        if self.group.is_joining:
+            self.wait_joined(self.config.start_timeout_s)
+        self.workers.sync.wait_attached()
 
     def wait_joined(self, timeout_s: float) -> None:
         """Waits until this joining rank holds the run's model.
@@ -203,7 +189,7 @@ class RankRuntime:
         if self.role.is_member:  # a follower gets the model from its leader afterwards
             self.replica.cycle.rejoin(self.replica.cycle.position, Health.JOINING)
         self.start()
-        self.workers.communicator.begin()
+        self.communicator.begin()
         self._wait_healthy(timeout_s)
         self.workers.write_monitor.continue_run()
         self.has_joined = True
@@ -223,8 +209,8 @@ class RankRuntime:
     def _wait_healthy(self, timeout_s: float) -> None:
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
         while not self.replica.is_healthy:
-            has_ended = self.workers.communicator.ended.wait(JOIN_POLL_INTERVAL_S)
-            self.poll_workers()
+            has_ended = self.communicator.ended.wait(JOIN_POLL_INTERVAL_S)
+            self.workers.poll()
             # Only a merge makes the replica healthy. It is deferred while the communicator holds
             # the replica's lock, so it may take several attempts.
             self.replica.merge()
@@ -269,16 +255,16 @@ class RankRuntime:
             self.workers.override.count_manual_step()
 
     def _on_batch(self, batch: Any) -> None:
-        self.check_open()
+        self.lifecycle.check_open()
         # Otherwise a loop that catches the errors of optimizer.step() would never end.
-        self.poll_workers()
+        self.workers.poll()
         self._checks.observe(batch)
         self.ensure_started()
 
     def on_idle(self) -> None:
         """Does what a step would, while this rank has no samples."""
         self._on_batch(None)
-        self.workers.communicator.begin()
+        self.communicator.begin()
         self.workers.sync.wait_synchronized()
         for component in self.workers.components:
             component.on_idle()
@@ -311,29 +297,7 @@ class RankRuntime:
         self._checks.step_done()
         self.loop.step_done()
 
-    @torch.no_grad()
-    def _reset_optimizers(self) -> None:
-        """Clears the optimizer state, which belongs to weights that have just been replaced."""
-        has_lost_training = self.counters.local_steps > 0  # unlike a rank that is new to the run
-        if has_lost_training and self.role.is_member:
-            health = self.replica.recovery.latest_reason
-            reason = "missed rounds" if health.is_joining else health.description
-            logging.getLogger("lasgd").warning(
-                f"{self.lifecycle.where}: this rank {reason}. Its weights have been reset to the "
-                "mean of the other ranks, and its optimizer state has been cleared"
-            )
-        for optimizer in self.workers.optimizers:
-            clear_state(optimizer)
-
     # Ending
-
-    def stop(self, final_average: bool = False) -> None:
-        """Implements `Averaging.stop`. Signal-safe."""
-        if final_average:
-            self.counters.request(RankRequestFlags.FINISH)
-        else:
-            self.counters.request(RankRequestFlags.END)
-        self.workers.communicator.begin()  # the request travels in a round
 
     def leave(self) -> None:
         """Implements `Averaging.leave`. Signal-safe."""
@@ -342,7 +306,7 @@ class RankRuntime:
                 "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
             )
         self.workers.sync.request_leave()
-        self.workers.communicator.begin()
+        self.communicator.begin()
 
     def wait_end(self) -> None:
         """Waits until all ranks have finished and applies the final average, without closing.
@@ -359,35 +323,12 @@ class RankRuntime:
             self.mean.keep_final_average()
         restore_common_seed(self)
 
-    def finish(self) -> None:
-        """Implements `Averaging.finish`."""
-        if self.is_closed:
-            return
-        self.ensure_started()
-        error = sys.exception()
-        if error is self._error_at_start:  # the whole run is inside an `except` block
-            error = self.lifecycle.raised_failure
-        self.finish_unless(error)
-
-    def finish_unless(self, error: BaseException | None) -> None:
-        """Waits for the final average and closes. After an `error`, closes without waiting."""
-        if error is not None:
-            self.close(f"{type(error).__name__}: {error}")
-            return
-        try:
-            if not self.is_closed:
-                self.wait_end()
-        except BaseException as failure:
-            self.close(f"{type(failure).__name__}: {failure}")
-            raise
-        self.close()
-
     def close(self, reason: str | None = None) -> None:
         """Implements `Averaging.close`."""
         if self.is_closed or os.getpid() != self._pid:
             return
         has_started = self.lifecycle.phase is not LifecyclePhase.READY
-        if reason is None and has_started and not self.workers.communicator.ended.is_set():
+        if reason is None and has_started and not self.communicator.ended.is_set():
             reason = "its averaging was closed before the run finished"
         self.close_reason = reason
 

@@ -32,17 +32,14 @@ class RunEnding:
         self._workers = workers
         self._algorithm = plan.algorithm
         self._communicator = workers.communicator
+        self._loop_state = workers.sync.loop_state
         self._lifecycle = workers.context.lifecycle
         self._run_state = workers.context.run_state
         self._replica = workers.context.replica
         self._counters = self._replica.counters
 
-    def wait_finished(self, reads_model: bool = True) -> None:
-        """Keeps averaging until all ranks have finished, then applies the final average.
-
-        Without `reads_model`, the model may hold temporary weights, and the latest copies are
-        averaged instead. Idempotent.
-        """
+    def wait_finished(self) -> None:
+        """Keeps averaging until all ranks have finished, and applies the final average once."""
         if self.has_finished:
             return
         phase = self._lifecycle.phase
@@ -51,7 +48,7 @@ class RunEnding:
                 f"call wait_end between start and close; this averaging is {phase.value}"
             )
         self._workers.sync.wait_loop_ended()
-        self._hand_over_model(reads_model)
+        self._hand_over_model()
         self._end_local_steps()
 
         begin_s = time.perf_counter()
@@ -77,10 +74,10 @@ class RunEnding:
                 stacklevel=2,
             )
 
-    def _hand_over_model(self, reads_model: bool) -> None:
+    def _hand_over_model(self) -> None:
         """Gives the communicator all that it lacks of this rank's local steps."""
         averages_in_background = self._algorithm.communicate and not self._algorithm.uses_p2p
-        if reads_model and averages_in_background:
+        if averages_in_background:
             self._workers.write_monitor.undo_initial_writes()  # if the rank has taken no step
             if self._replica.store.is_released:
                 self._warn_of_late_writes()
@@ -131,7 +128,7 @@ class RunEnding:
             where = self._lifecycle.where
             if not communicator.is_alive and not communicator.ended.is_set():
                 raise InternalError(f"{where}: the communicator's thread is gone")
-            is_idle = self._workers.sync.loop_state.end is None and not self._counters.is_leaving
+            is_idle = self._loop_state.end is None and not self._counters.is_leaving
             if is_idle and not self.has_warned_of_idling and time.perf_counter() > warn_at_s:
                 self.has_warned_of_idling = True
                 warnings.warn(
@@ -170,7 +167,7 @@ class RunEnding:
 
     def _warn_of_unused_budget(self) -> None:
         state = self._run_state
-        end = self._workers.sync.loop_state.end or state.end
+        end = self._loop_state.end or state.end
         if end is not EndReason.LEFT:
             return
         if state.budget.samples is None:

@@ -1,9 +1,10 @@
-"""The decisions of `lasgd.attach`, from which a rank's runtime is built."""
+"""The arguments and the decisions of `lasgd.attach`, from which a rank's runtime is built."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from torch.optim import Optimizer
 
@@ -15,29 +16,47 @@ from lasgd.library.runtime.nodes.role import Role
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunPlan:
-    """What this rank trains, with whom, and how. The arguments of `attach` explain most fields."""
+class RunArguments:
+    """The arguments of `attach` that the runtime needs, each in a single form."""
 
-    role: Role
-    group: RankGroup
     optimizers: Sequence[Optimizer]
-    layout: FlatLayout
-    algorithm: Algorithm
-    """The algorithm with the settings on which the ranks have agreed."""
-    config: AveragingConfig
     samples: int | None
     seconds: float | None
     batch_size: int
-    """The samples per step of this member, summed over the ranks of a node."""
-    timeout_s: float
+    algorithm: Algorithm
+    adapt_steps: bool
     weighting: str | None
-    can_weight: bool
-    """Whether learning rates can be scaled to weight the ranks by shard."""
+    timeout_s: float
+    config: AveragingConfig
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        """The parameter groups of all optimizers."""
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    @property
+    def can_weight(self) -> bool:
+        """Whether learning rates can be scaled to weight the ranks."""
+        has_lr = all(group.get("lr") is not None for group in self.param_groups)
+        return self.adapt_steps and self.algorithm.supports_outer_momentum and has_lr
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunPlan(RunArguments):
+    """What this rank trains, with whom, and how.
+
+    `algorithm` has the settings on which the ranks have agreed, and `batch_size` is that of the
+    whole member.
+    """
+
+    role: Role
+    group: RankGroup
+    layout: FlatLayout
     adapts_steps: bool
     """Whether local hyperparameters replace the user's during optimizer steps."""
+    low_precision: Sequence[bool]
+    """For each parameter group, whether it has 16 bits on any initial rank."""
     warn: Callable[[str], None]
     """Receives the problems that do not end the run. Any thread may call it."""
     has_other_saver: bool
     """Whether a recorder saves the final model, even if the leader is lost."""
-    low_precision: Sequence[bool] = ()
-    """For each parameter group, whether it has 16 bits on any initial rank."""

@@ -6,6 +6,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
 
+import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import format_count
@@ -38,6 +39,7 @@ from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.library.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
+from lasgd.library.runtime.optimizer.optimizer_hooks import clear_state
 from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
 from lasgd.library.runtime.run_plan import RunPlan
 
@@ -49,7 +51,6 @@ class RankWorkers:
         self,
         plan: RunPlan,
         batch_sizes: Mapping[int, int],
-        reset_optimizers: Callable[[], None],
         tensors_in_use: Callable[[], TensorTest | None],
     ):
         """Creates everything and opens the algorithm's connections, but starts no thread.
@@ -65,7 +66,8 @@ class RankWorkers:
         self._drift_correction: DriftCorrection | None = None
 
         self.context = self._create_context(batch_sizes, tensors_in_use)
-        self.sync = plan.role.create_sync(self.context, reset_optimizers)
+        self._replica = self.context.replica
+        self.sync = plan.role.create_sync(self.context, self._reset_optimizers)
         self._create_rounds()
         self._create_step_components()
         # Components that are added from here on do nothing at step boundaries.
@@ -132,7 +134,7 @@ class RankWorkers:
             # A copy changes whenever it is updated, so only its first state can be checked.
             checks_steps=not plan.role.averages_a_copy,
         )
-        if context.run_state.round_format.may_compress:
+        if replica.sends_from_device:  # which it does if rounds may be compressed
             self.averager: Averager = CompressingAverager(plan.group, replica, context.run_state)
         else:
             self.averager = Averager(plan.group, replica)
@@ -170,7 +172,7 @@ class RankWorkers:
         self.components.append(blocking_rounds)
 
         leave = self.sync.request_leave if group.is_elastic else None
-        self.components.append(ParentWatchdog(context.replica.counters, group.rank, leave))
+        self.components.append(ParentWatchdog(context.counters, group.rank, leave))
         self.components.append(self.trained_parameters)
         if group.rendezvous.messenger:
             self.components.append(self._create_weight_server())
@@ -188,7 +190,7 @@ class RankWorkers:
             plan.group,
             plan.role.averaged,
             frozen,
-            self.context.replica.reader,
+            self._replica.reader,
             self.context.lifecycle,
             self.context.peer_stats,
             transfer_timeout_s=plan.config.start_timeout_s,
@@ -198,7 +200,7 @@ class RankWorkers:
     def _create_monitors(self) -> None:
         context = self.context
         self.metrics_logger = MetricsLogger(
-            context.replica.counters,
+            context.counters,
             self.stats,
             samples=lambda: context.run_state.samples,
             warn=self._plan.warn,
@@ -207,7 +209,7 @@ class RankWorkers:
 
     def _create_override(self) -> None:
         plan = self._plan
-        parameters = plan.role.model.named_parameters()
+        parameters = plan.role.module.named_parameters()
         self.override = HyperparameterOverride(
             self.optimizers,
             self.sync.local_scaling,
@@ -265,6 +267,14 @@ class RankWorkers:
         """Reports a problem that does not end the run. Thread-safe."""
         self.metrics_logger.warn(message)
 
+    def poll(self) -> None:
+        """Raises a background thread's failure, and copies the weights that one is waiting for.
+
+        Every loop in which the training thread waits for the run must call it.
+        """
+        self.context.lifecycle.raise_failure()
+        self._replica.reader.serve()
+
     def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of all ranks. Thread-safe."""
         context = self.context
@@ -281,6 +291,21 @@ class RankWorkers:
         self.context.peer_stats.set_members(members)
         if self._drift_correction is not None:
             self._drift_correction.set_members(members)
+
+    @torch.no_grad()
+    def _reset_optimizers(self) -> None:
+        """Clears the optimizer state, which belongs to weights that have just been replaced."""
+        context = self.context
+        has_lost_training = context.counters.local_steps > 0  # unlike a rank that is new to the run
+        if has_lost_training and context.is_member:
+            health = self._replica.recovery.latest_reason
+            reason = "missed rounds" if health.is_joining else health.description
+            logging.getLogger("lasgd").warning(
+                f"{context.lifecycle.where}: this rank {reason}. Its weights have been reset to "
+                "the mean of the other ranks, and its optimizer state has been cleared"
+            )
+        for optimizer in self.optimizers:
+            clear_state(optimizer)
 
     def _set_layout(self, layout: FlatLayout) -> None:
         self.averager.follow_replica()
@@ -300,7 +325,7 @@ class RankWorkers:
 
     def _training_stage(self) -> tuple[int, int]:
         trained_parameters = sum(len(optimizer.state) for optimizer in self.optimizers)
-        return trained_parameters, min(self.context.replica.counters.local_steps, WARM_UP_STEPS)
+        return trained_parameters, min(self.context.counters.local_steps, WARM_UP_STEPS)
 
 
 def _create_run_state(plan: RunPlan) -> SharedRunState:

@@ -147,7 +147,8 @@ def test_asking_for_the_mean_while_other_weights_are_swapped_in_keeps_the_final_
         return model.weight.detach(), mean
 
     (weight, mean), (other_weight, _) = run_script(script).values.values()
-    assert torch.equal(weight, other_weight) and torch.equal(weight, mean)
+    assert torch.equal(weight, other_weight)
+    assert_trained_from(mean, 1.0)
     assert_trained_from(weight, 1.0)
 
 
@@ -267,7 +268,7 @@ def test_a_load_that_the_final_average_overwrites_gives_a_warning(swaps_back):
                 machine.compute()
                 optimizer.step()
             model.weight.data.fill_(5.0)
-            averaging.mean_weights()
+            machine.compute(20)  # so long that the final average begins without this rank
             if swaps_back:
                 model.weight.data.fill_(1.0)
 

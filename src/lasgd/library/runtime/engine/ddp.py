@@ -32,7 +32,7 @@ from lasgd.library.core.algorithm_requests import (
     AllReduceResult,
     FailedResponse,
 )
-from lasgd.library.core.flat_layout import Section, real_view
+from lasgd.library.core.flat_layout import Section, local_names, real_view
 from lasgd.library.core.replica import Replica
 from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
 from lasgd.library.runtime.engine.rank_context import RankContext
@@ -165,7 +165,7 @@ class DDPGradientSync(RuntimeComponent):
 
     def wait_equal_buffers(self) -> None:
         """Broadcasts rank 0's buffers, which the last forward pass has changed on each rank."""
-        local = self._context.replica.layout.local
+        local = local_names(self._model)
         buffers = [buffer for name, buffer in self._model.named_buffers() if name not in local]
         wait_broadcast(self._context.group, buffers, self._context.timeout_s)
 

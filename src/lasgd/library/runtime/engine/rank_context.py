@@ -40,8 +40,9 @@ class RankContext:
 
     def __post_init__(self) -> None:
         layout = self.replica.layout
+        self.counters = self.replica.counters
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
-        self.step_timer = StepTimer(self.replica.counters, self.record_interval)
+        self.step_timer = StepTimer(self.counters, self.record_interval)
         self.means = MeanCollector(layout.size, layout.dtype, self.replica.latest_mean)
         self.peer_stats = RankStatusHistory(self.run_state.members, self.group.rank, self.warn)
         self.interval_callbacks: list[IntervalCallback] = []

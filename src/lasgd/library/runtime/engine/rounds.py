@@ -34,6 +34,7 @@ class RoundExecutor:
         self.arrived_s: float | None = None
         """The `time.perf_counter()` at which the latest mean arrived."""
         self._context = context
+        self._fences = context.replica.fences
         self._averager = averager
         self._membership = membership
         self._due_s: float | None = None  # None if the next round has not been scheduled
@@ -62,7 +63,7 @@ class RoundExecutor:
             return FailedResponse(lifecycle.failure)
         run_round = partial(self._run_round, collects_mean=collects_mean)
         try:
-            with self._context.replica.fences.side_stream():
+            with self._fences.side_stream():
                 return self._membership.wait_mean(request, run_round)
         except PeerError as error:  # the manager raises only what the run cannot survive
             lifecycle.fail_by_peer(error)
@@ -105,7 +106,7 @@ class RoundExecutor:
     def _own_header(self, sent: AllReduceInput) -> Tensor:
         """Returns the status header with this rank's row."""
         context = self._context
-        counters = context.replica.counters
+        counters = context.counters
         health = context.replica.health
         if not sent.weight and health == Health.HEALTHY:
             # A healthy rank sends weight 0 if it has just found NaN or Inf in these values.

@@ -120,6 +120,13 @@ class RunLifecycle:
         failure.__cause__ = error
         self.fail(failure, "the group")
 
+    def check_open(self) -> None:
+        """Raises ConfigurationError after `close`."""
+        if self.phase is LifecyclePhase.CLOSED:
+            raise ConfigurationError(
+                "this averaging is closed; call lasgd.attach again for another run"
+            )
+
     def raise_failure(self) -> None:
         """Raises the stored background error, if there is one. Called by the training thread."""
         if self.failure is None:

@@ -21,7 +21,6 @@ from lasgd.library.core.flat_layout import (
     Section,
     check_not_expanded,
     describe_tensor,
-    local_tensor,
     memory_key,
 )
 from lasgd.library.runtime.membership.broadcast import wait_broadcast
@@ -136,7 +135,7 @@ def unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tens
     state: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor) and name not in local:
-            state.setdefault(memory_key(tensor), (name, local_tensor(tensor)))
+            state.setdefault(memory_key(tensor), (name, tensor))
     return dict(state.values())
 
 

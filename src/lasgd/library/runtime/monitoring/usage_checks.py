@@ -36,7 +36,7 @@ class UsageChecks:
     def __init__(self, plan: RunPlan, context: RankContext, begin: Callable[[], None]):
         """It calls `begin` at the first forward pass of a loop without `Averaging.batches`."""
         self._context = context
-        self._counters = context.replica.counters
+        self._counters = context.counters
         self._duplicates = DuplicateBatchDetector(plan.role.module, self._counters, begin)
         self._schedule = LocalScheduleCheck(plan.optimizers[0], self._mean_lr)
         self._checks_speeds = plan.weighting is None and not plan.algorithm.is_synchronous

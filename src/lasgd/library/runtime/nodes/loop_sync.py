@@ -28,7 +28,7 @@ class LoopSync(RuntimeComponent):
 
     def local_scaling(self) -> LocalScaling:
         """Returns what the hyperparameters of this rank's next local step depend on."""
-        return self._context.run_state.local_scaling(self._context.replica.counters)
+        return self._context.run_state.local_scaling(self._context.counters)
 
     def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
         """Returns whether the corrections of these fragments may be applied now."""
@@ -43,7 +43,7 @@ class LoopSync(RuntimeComponent):
 
     def request_leave(self) -> None:
         """Makes this rank leave the run. Signal-safe."""
-        self._context.replica.counters.request(RankRequestFlags.LEAVING)
+        self._context.counters.request(RankRequestFlags.LEAVING)
 
     def wait_attached(self) -> None:
         """Gives all ranks of the node the initial model and state."""

@@ -42,7 +42,7 @@ class NodeRank(Role):
         self.batch_split = BatchSplit(node.local_rank, len(node.ranks), node.wait_first)
         self._is_elastic = bool(config.lighthouse)
 
-    def check(self, algorithm: Algorithm, config: AveragingConfig, has_group: bool) -> None:
+    def check(self, algorithm: Algorithm, has_group: bool) -> None:
         """Raises ConfigurationError for a baseline algorithm, or for a group that it cannot use."""
         if not algorithm.supports_fragments:
             raise ConfigurationError(

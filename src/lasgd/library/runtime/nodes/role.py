@@ -42,7 +42,7 @@ class Role:
 
     # While attaching
 
-    def check(self, algorithm: Algorithm, config: AveragingConfig, has_group: bool) -> None:
+    def check(self, algorithm: Algorithm, has_group: bool) -> None:
         """Raises ConfigurationError if this role does not support these arguments of `attach`."""
 
     def wait_batch_size(self, batch_size: int) -> int:
