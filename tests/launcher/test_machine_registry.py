@@ -156,16 +156,14 @@ def test_a_run_that_its_last_machine_has_left_has_not_failed():
     assert (status.exit_code, status.summary) == (0, "")
 
 
-@pytest.mark.parametrize(("code", "state"), [(0, b"succeeded"), (1, b"failed"), (-9, b"failed")])
-def test_a_finished_run_succeeds_only_with_the_script_of_its_leader(code, state):
+@pytest.mark.parametrize("code", [0, 1, -9])
+def test_a_finished_run_succeeds_only_with_the_script_of_its_leader(code):
     run = Run()
     assert run.report("b", "finished", 0, leader=0).exit_code is None
-    assert run.request("script_state", b"0") == b"running"
     status = run.report("a", "running", code)
     assert status.exit_code == (code != 0) and ("the leader, rank 0" in status.summary) == (
         code != 0
     )
-    assert run.request("script_state", b"0") == state
 
 
 def test_a_finished_run_fails_if_the_machine_of_its_leader_is_lost():

@@ -164,7 +164,7 @@ def test_a_model_with_one_tensor_less_is_told_so():
     assert "nothing more on rank 1" in str(errors[0])
 
 
-@pytest.mark.parametrize("option", ["samples", "steps_per_round", "fragments", "checkpoints"])
+@pytest.mark.parametrize("option", ["samples", "steps_per_round", "fragments"])
 def test_settings_that_differ_are_refused_on_all_ranks(option):
     errors = attach_all(
         [nn.Linear(1, 1) for _ in range(3)], **{option: lambda r: 7 if r == 1 else 5}

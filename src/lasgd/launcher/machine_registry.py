@@ -119,8 +119,7 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
     leaders = [machine.leader for machine in machines if machine.leader is not None]
     if leaders:
         # The leader's script saves the model, so its end decides, whatever the others have done.
-        verdicts = {"running": None, "succeeded": "", "failed": leader_failure(leaders[-1])}
-        return verdicts[script_state(machines, leaders[-1])]
+        return _judge_script(machines, leaders[-1])
     states = [machine.state for machine in machines]
     if "finished" in states:
         return ""
@@ -132,21 +131,16 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
     return f"no machine has finished the run. The last one has failed: {reason}"
 
 
-def script_state(
-    machines: Sequence[MachineReport], rank: int
-) -> Literal["running", "succeeded", "failed"]:
-    """Returns what has become of the script of `rank`.
-
-    A rank that no launcher has reported counts as succeeded.
-    """
+def _judge_script(machines: Sequence[MachineReport], leader: int) -> str | None:
+    """Like `judge_run`. The script of a rank that no launcher has reported counts as succeeded."""
     for machine in reversed(machines):
         exit_codes = dict(machine.exit_codes)
-        if rank not in exit_codes:
+        if leader not in exit_codes:
             continue
-        if exit_codes[rank] is None and machine.state == "running":
-            return "running"
-        return "succeeded" if exit_codes[rank] == 0 else "failed"
-    return "succeeded"
+        if exit_codes[leader] is None and machine.state == "running":
+            return None
+        return "" if exit_codes[leader] == 0 else leader_failure(leader)
+    return ""
 
 
 def leader_failure(leader: int) -> str:
