@@ -140,7 +140,7 @@ def member_status_seeds() -> list[bytes]:
         run_state.set_members((1, 2), some_lack_mean=True)
         status = asdict(MemberSyncState(rank=1, generation="g", round=rounds))
         state = encode(run_state.state_dict())
-        report = MemberReport(status, (4, 1), 0, {"bias": True}, False)
+        report = MemberReport(status, (4, 1), 0, ["bias"], False)
         seeds.append(sequence(encode(report), state))
     return seeds
 
