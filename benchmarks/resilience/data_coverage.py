@@ -155,7 +155,7 @@ def kill_all(after: str, is_elastic: bool = False) -> Callable[[Trial], dict[str
         with launch(trial.context, 2, is_elastic) as ranks:
             trial.start(ranks, [Machine("a"), Machine("b", slowdown=4)])
             trial.wait_fraction(ranks, 0.45)
-            ranks.wait_until(lambda: any(trial.folder.glob("b/checkpoints/*/*.pt")))
+            ranks.wait_until(lambda: any(trial.folder.glob("b/checkpoints/0*.safetensors")))
         before = trial.seen()
         shutil.rmtree(trial.folder / "a")
         for path in trial.folder.glob("*.log"):

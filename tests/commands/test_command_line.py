@@ -188,7 +188,7 @@ def test_resuming_otherwise_or_from_nothing_is_refused(launched, capsys, tmp_pat
     assert "--lr: 0.2 differs from the resumed run's 0.1" in refused(
         capsys, "--resume", "run", "--lr", "0.2"
     )
-    for shard in tmp_path.glob("run/checkpoints/*/*.pt"):
+    for shard in tmp_path.glob("run/checkpoints/0*.safetensors"):
         shard.unlink()
     assert "holds no checkpoint to continue from" in refused(capsys, "--resume", "run")
     assert launched.calls == []

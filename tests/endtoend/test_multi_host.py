@@ -70,7 +70,9 @@ def test_hosts_without_a_common_disk_resume_each_from_its_own(tmp_path):
             both, Path("run"), "--samples 20000 --condition step=20ms --checkpoint-every-s 1"
         )
         for disk in disks:
-            wait_until(lambda disk=disk: any(disk.glob("checkpoints/*/*.pt")), "a checkpoint", 120)
+            wait_until(
+                lambda disk=disk: any(disk.glob("checkpoints/0*.safetensors")), "a checkpoint", 120
+            )
         second.signal(signal.SIGINT)
         wait_until(
             lambda: not any(host.pids() for host in both.hosts), "all processes are gone", 120

@@ -161,4 +161,4 @@ def test_lasgd_train_stops_on_ctrl_c_and_resumes_and_is_watched(lasgd, folder, c
         resumed.send_signal(signal.SIGINT)
         resumed.wait_exit(130)
     assert "Traceback" not in run.output + resumed.output
-    assert list(out.glob("checkpoints/*/*.pt"))
+    assert list(out.glob("checkpoints/0*.safetensors"))

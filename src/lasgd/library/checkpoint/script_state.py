@@ -148,17 +148,17 @@ class ScriptState:
             _replay_scheduler(value, state)
         elif isinstance(value, torch.GradScaler) and not state:
             pass  # it was disabled on the machine that saved it, so this one starts anew
-        elif hasattr(value, "load_state_dict"):
-            value.load_state_dict(copy.deepcopy(state))
-        else:
+        elif isinstance(value, MutableMapping):
             value.update(copy.deepcopy(state))
+        else:
+            value.load_state_dict(copy.deepcopy(state))
 
 
 def _state_of(name: str, value: Any) -> Any:
-    if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
-        return value.state_dict()
     if isinstance(value, MutableMapping):
         return value
+    if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
+        return value.state_dict()
     raise ConfigurationError(
         f"{name!r} needs the methods state_dict and load_state_dict to be part of a checkpoint. "
         "Put plain values into a dict, and register that"
