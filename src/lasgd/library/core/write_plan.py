@@ -11,9 +11,8 @@ from typing import Any
 import numpy as np
 
 from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.replica_health import Health
 from lasgd.library.core.status_header import RankStatusField, flags_by_rank
-from lasgd.library.core.status_table import has_health, is_requested
+from lasgd.library.core.status_table import is_requested
 
 
 class WritePlan:
@@ -36,9 +35,7 @@ class WritePlan:
             return
         row = int(table[:, RankStatusField.UNHEALTHY].argmin())
         self.leader = members[row]
-        # The latest mean must not be replaced while it is being transferred to some rank.
-        if not has_health(table, Health.JOINING, Health.RETURNING):
-            self.has_leader_written = bool(flags_by_rank(table, RankRequestFlags.WRITES)[row])
+        self.has_leader_written = bool(flags_by_rank(table, RankRequestFlags.WRITES)[row])
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this part's entries of a `RunStateDict`."""
