@@ -444,8 +444,8 @@ def test_loading_initial_weights_after_attach_does_not_roll_back_a_run_in_progre
         nn.init.constant_(rank.model.weight, 1.0)
 
     model, warnings = train(started=load, faults=[fault], saves=True, wire="fp32")
-    expected, _ = train(faults=[fault], saves=True, wire="fp32")
-    assert torch.equal(model.weight, expected.weight)
+    without_load, _ = train(faults=[fault], saves=True, wire="fp32")
+    assert torch.equal(model.weight, without_load.weight)
     assert any("has overwritten 'weight'" in warning for warning in warnings)
 
 
