@@ -76,9 +76,14 @@ def test_a_rank_leaves_a_link_that_is_too_slow_for_that_after_a_deadline_and_say
 @also_on_devices()
 def test_the_only_rank_with_the_model_leaves_only_after_a_joining_rank_has_it():
     faults = Fault("join", (1,), at_s=4.0), Fault("leave", (0,), at_s=5.5)
-    outcome = run((1,), *faults, workload={"wire": "int8", "samples": 40, "max_steps": 1024})
+    workload = {"wire": "int8", "samples": 40, "max_steps": 1024}
+    outcome = run((1,), *faults, workload=workload, bytes_per_s=100_000)
+    times_s = {(event.process, event.kind): event.time_s for event in outcome.events}
+    assert times_s[0, "stepped"] < times_s[1, "attached"] < times_s[0, "left"]
     (final,) = events(outcome, "finished", 1)
-    assert all(final["weights"][each["step"]] > 0.9 for each in events(outcome, "stepped", 0))
+    *earlier, last = [final["weights"][each["step"]] for each in events(outcome, "stepped", 0)]
+    # The last step follows the first snapshot for the joining rank, so it may be averaged with it.
+    assert min(earlier) > 0.9 and last > 0.45
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -115,6 +120,7 @@ def test_a_rank_that_leaves_while_it_catches_up_does_not_overwrite_its_checkpoin
         leave,
         *inspections,
         workload={"saves": True, "samples": 160, "fragments": 4},
+        bytes_per_s=20_000,  # so that catching up takes more than one step
     )
     assert not events(outcome, "stepped", 1)[-1]["is_healthy"]
     assert [each["samples"] for each in events(outcome, "disk", None) if each["machine"] == 1][
@@ -123,6 +129,6 @@ def test_a_rank_that_leaves_while_it_catches_up_does_not_overwrite_its_checkpoin
 
 
 def test_the_first_machine_can_rejoin_after_a_power_loss_before_the_first_round():
-    outcome = run((1, 1), Fault("crash", (0,), at_s=1.7, duration_s=2.0), workload={"samples": 30})
+    outcome = run((1, 1), Fault("crash", (0,), at_s=1.0, duration_s=2.0), workload={"samples": 30})
     assert not events(outcome, "round", 0) and events(outcome, "attached", 0)
     assert not events(outcome, "failed", 2)
