@@ -50,12 +50,15 @@ from shared.stored_runs import Runs, StoredRuns
 STEPS = 400
 QUICK_STEPS = 60
 
+# From D = 20 on, a run stays in the sparse rounds with which it begins.
 ALL_CLUSTERS = CLUSTERS | {
+    "1, and 3 at 0.5": Cluster((1, *(0.5,) * 3)),
+    "1, and 7 at 0.4": Cluster((1, *(0.4,) * 7)),
     "2 ranks, with a pause": Cluster((1, 1), pause_steps=150),
-    "4 ranks, D = 25": Cluster((1,) * 4, 25),
-    "8 ranks, D = 25": Cluster((1,) * 8, 25),
+    "4 ranks, D = 19": Cluster((1,) * 4, 19),
+    "8 ranks, D = 19": Cluster((1,) * 8, 19),
     "8 ranks, D = 400": Cluster((1,) * 8, 400),
-    "16 ranks, D = 25": Cluster((1,) * 16, 25),
+    "16 ranks, D = 19": Cluster((1,) * 16, 19),
 }
 
 

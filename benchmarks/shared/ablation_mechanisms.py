@@ -53,7 +53,7 @@ MECHANISMS = {
     ),
     "Adam's outer momentum: 0.9 instead of 0.65": Mechanism(
         {f"{MOMENTUM}.MAX_OUTER_MOMENTUM_WITH_ADAM": 1.0},
-        ["transformer | 4 ranks", "transformer | 4 ranks, D = 25"],
+        ["transformer | 4 ranks", "transformer | 4 ranks, D = 19"],
     ),
     "Muon's local momentum: the user's instead of 0.85": Mechanism(
         {f"{MOMENTUM}.MAX_LOCAL_MUON_MOMENTUM": 1.0},
@@ -78,19 +78,19 @@ MECHANISMS = {
     # The boost
     "boost": Mechanism(
         {f"{MOMENTUM}.DEFAULT_BOOST": 0.0},
-        ["convnet | 8 ranks, D = 25", "convnet | 16 ranks, D = 25"],
+        ["convnet | 8 ranks, D = 19", "convnet | 16 ranks, D = 19"],
         [BOOST, f"{MOMENTUM}.boost_strength", f"{CORE}latest_mean.LatestMean.apply_boost"],
     ),
     "damping of a boost that oscillates": Mechanism(
         {f"{BOOST}.STEADY_FLIP_RATE": 100.0, f"{BOOST}.MAX_FLIP_RATE": 101.0},
-        ["convnet | 8 ranks, D = 25", "convnet | 16 ranks, D = 25"],
+        ["convnet | 8 ranks, D = 19", "convnet | 16 ranks, D = 19"],
         [f"{BOOST}.SignFlipCounter", f"{BOOST}.max_steadiness", f"{BOOST}._Batch.sample"],
     ),
     "the boost's whitening: a damping of 1 instead of 0.01": Mechanism(
-        {f"{BOOST}.DAMPING": 1.0}, ["convnet | 8 ranks, D = 25", "convnet | 16 ranks, D = 25"]
+        {f"{BOOST}.DAMPING": 1.0}, ["convnet | 8 ranks, D = 19", "convnet | 16 ranks, D = 19"]
     ),
     "no boost below five ranks": Mechanism(
-        {f"{MOMENTUM}.MIN_RANKS_FOR_BOOST": 2}, ["convnet | 4 ranks", "convnet | 4 ranks, D = 25"]
+        {f"{MOMENTUM}.MIN_RANKS_FOR_BOOST": 2}, ["convnet | 4 ranks", "convnet | 4 ranks, D = 19"]
     ),
     # Unequal ranks
     "weighting by speed": Mechanism(
@@ -107,7 +107,7 @@ MECHANISMS = {
     ),
     "the limit of 1.25 on steps without outer momentum": Mechanism(
         {f"{SPEEDS}.MAX_LR_SCALE_WITHOUT_MOMENTUM": math.inf},
-        ["convnet-plain | 1, 1/2, 1/4", f"convnet-plain | {UNEQUAL}"],
+        ["convnet-plain | 1, and 3 at 0.5", "convnet-plain | 1, and 7 at 0.4"],
     ),
     "the least weight of a rank": Mechanism(
         {f"{SPEEDS}.MIN_TOTAL_WEIGHT": 1e-6},
@@ -135,12 +135,12 @@ MECHANISMS = {
     # Slow links
     "more fragments on slow links": Mechanism(
         {f"{CONTROLLER}.MAX_FRAGMENTS": 4},
-        ["transformer | 4 ranks, D = 25", "convnet | 4 ranks, D = 25"],
+        ["transformer | 4 ranks, D = 19", "convnet | 4 ranks, D = 19"],
         [f"{CONTROLLER}.CommunicationController._choose_dense_fragments"],
     ),
     "int8": Mechanism(
         {f"{CONTROLLER}._INT8_LIMITS": dict.fromkeys(["fp32", "int8"], (math.inf, 0.0))},
-        ["transformer | 4 ranks, D = 25", "convnet | 4 ranks, D = 25"],
+        ["transformer | 4 ranks, D = 19", "convnet | 4 ranks, D = 19"],
         [f"{CORE}codec_implementations.Int8Codec"],
     ),
     "sparse rounds": Mechanism(
