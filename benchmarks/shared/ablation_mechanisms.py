@@ -173,6 +173,6 @@ MECHANISMS = {
     ),
     "the limit of that decay": Mechanism(
         {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
-        ["transformer | 4 ranks, D = 1,600", "words | 4 ranks, D = 1,600"],
+        ["transformer | 4 ranks, D = 4,000", "words | 4 ranks, D = 4,000"],
     ),
 }

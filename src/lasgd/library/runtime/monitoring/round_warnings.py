@@ -48,7 +48,7 @@ class RoundWarnings:
             logging.getLogger("lasgd").warning(
                 f"rank {self._rank}: round {state.round + 1} was held up for {duration_s:.0f} s, "
                 "which is much of this run. The ranks have trained separately and the schedule has "
-                "stood still meanwhile, so the final model may be worse. If a rank has started "
+                "stalled meanwhile, so the final model may be worse. If a rank has started "
                 "late, compile the model and load the data before attach, or train for longer"
             )
 
