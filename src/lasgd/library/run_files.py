@@ -163,7 +163,8 @@ class CheckpointedRunFiles(RecordedRunFiles):
                 contents.round, contents.samples, contents.elapsed_s, contents.position
             )
             if recorder.is_leader():
-                message = f"{recorder.folder}: resuming at {runtime.progress:.1%} of the budget"
+                progress = runtime.loop_state.progress
+                message = f"{recorder.folder}: resuming at {progress:.1%} of the budget"
                 logging.getLogger("lasgd").warning(message)
         self._newest = None  # which closes the file
 

@@ -13,9 +13,7 @@ from torch import Tensor
 from lasgd.library.core.flat_layout import FlatLayout
 from lasgd.library.core.latest_mean import LatestMean
 from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.timeouts import NoProgressTimeout
-
-POLL_INTERVAL_S = 0.02
+from lasgd.library.core.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 
 
 @dataclass(frozen=True)

@@ -1,8 +1,14 @@
-"""Timeouts for waiting on other ranks."""
+"""Timeouts for waiting on other ranks and threads."""
 
 from __future__ import annotations
 
 import time
+
+POLL_INTERVAL_S = 0.05
+"""How often a thread that waits for another one checks whether the run has ended or failed."""
+
+THREAD_TIMEOUT_S = 2.0
+"""The maximum time for which closing a run waits for each background thread."""
 
 LEADER_TIMEOUT_S = 300.0
 """How long others wait after training for the leader's script to end. torchrun's exit barrier has

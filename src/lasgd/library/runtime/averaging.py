@@ -88,7 +88,7 @@ class Averaging:
 
         While a round is held up for long, it also advances with this rank's own steps.
         """
-        return self.runtime.progress
+        return self.runtime.loop_state.progress
 
     @property
     def finished(self) -> bool:

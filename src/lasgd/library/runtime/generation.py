@@ -32,6 +32,7 @@ from lasgd.library.core.run_budget import UNLIMITED_SAMPLES
 from lasgd.library.core.run_state import SharedRunState
 from lasgd.library.core.sample_weighting import SampleWeighting
 from lasgd.library.core.speed_weighting import LocalScaling
+from lasgd.library.core.timeouts import THREAD_TIMEOUT_S
 from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
@@ -45,7 +46,6 @@ from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks, in_u
 from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
 
 ROUND_TIMEOUT_S = 60.0
-THREAD_TIMEOUT_S = 2.0
 MIN_RANKS_FOR_MOMENTUM = 3
 """Outer momentum gains nothing with two ranks, and what it holds is lost when a generation ends."""
 SHORT_STEP_S = 1.0

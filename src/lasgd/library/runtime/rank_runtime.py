@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.rank_counters import IntervalCallback
 from lasgd.library.core.replica_health import Health
-from lasgd.library.core.timeouts import NoProgressTimeout
+from lasgd.library.core.timeouts import THREAD_TIMEOUT_S, NoProgressTimeout
 from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator, LoopPosition
 from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
@@ -30,8 +30,6 @@ from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_se
 from lasgd.library.runtime.workers import RankWorkers
 
 JOIN_POLL_INTERVAL_S = 0.01
-THREAD_TIMEOUT_S = 2.0
-"""The maximum time that `close` waits for each background thread."""
 
 _attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["RankRuntime"]]()
 """The runtime to which each optimizer was attached most recently."""
@@ -115,20 +113,9 @@ class RankRuntime:
         return self.role.rank_in(self.group)
 
     @property
-    def progress(self) -> float:
-        """Implements `Averaging.progress`."""
-        return self.loop_state.progress
-
-    @property
     def finished(self) -> bool:
         """Whether the training loop should exit, because the run is over or this rank leaves it."""
         return self.loop_state.end is not None or self.counters.is_leaving
-
-    @property
-    def is_running(self) -> bool:
-        """Whether training has started, and has not finished, failed or been closed."""
-        active = (LifecyclePhase.RUNNING, LifecyclePhase.ENDING, LifecyclePhase.AVERAGED)
-        return self.lifecycle.phase in active and not self.ending.has_finished
 
     @property
     def is_closed(self) -> bool:
@@ -360,7 +347,8 @@ def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:
         earlier = _attached[optimizer]()
         if earlier is None:
             continue
-        if earlier.is_running:
+        active = (LifecyclePhase.RUNNING, LifecyclePhase.ENDING, LifecyclePhase.AVERAGED)
+        if earlier.lifecycle.phase in active and not earlier.ending.has_finished:
             raise ConfigurationError(
                 "this optimizer belongs to a run that is in progress. Call its finish() or close() "
                 "first"

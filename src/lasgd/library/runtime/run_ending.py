@@ -7,12 +7,12 @@ import warnings
 
 from lasgd.library.common.errors import ConfigurationError, InternalError
 from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.timeouts import POLL_INTERVAL_S
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.membership.final_buffers import wait_equal_buffers
 from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.workers import RankWorkers
 
-POLL_INTERVAL_S = 0.05
 WARN_AFTER_IDLE_STEPS = 10
 """A rank warns if its loop has ended and it has waited for others for this many step durations."""
 LOOP_ADVICE = (

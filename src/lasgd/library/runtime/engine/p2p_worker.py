@@ -21,12 +21,10 @@ from lasgd.library.core.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
+from lasgd.library.core.timeouts import POLL_INTERVAL_S
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
-
-POLL_INTERVAL_S = 0.05
-"""How often a thread that waits for a message checks whether the run has ended or failed."""
 
 
 class P2PWorker(BackgroundComponent):

@@ -60,6 +60,7 @@ class NodeSync(LoopSync):
         self._weights = weights
         self._has_stepped = False
         self._replica = context.replica
+        self._writes = context.replica.writes
         self._scaling = LocalScaling(context.group.world_size)
         self._wants_leave = False
         self._has_recovered = False
@@ -209,8 +210,8 @@ class NodeSync(LoopSync):
         self._replica.merge()
         self._may_merge = lambda fragment: False
         self._replica.hand_over()
-        if self._replica.writes.detector is not None:
-            self._replica.writes.detector.accept()
+        if self._writes.detector is not None:
+            self._writes.detector.accept()
 
     def _wait_current_tensors(self, timeout_s: float) -> Container[str] | None:
         """Returns the averaged tensors that hold the latest local step, or None if all do."""
