@@ -6,7 +6,6 @@ next. Weights that were swapped out and restored in between do not count.
 
 A fingerprint holds all elements of a small tensor, and the sum and a sample of a large one. The sum
 reveals a write to a few elements, and the sample one that keeps the sum, such as a permutation.
-The sums take most of the time on a CPU, so they can be left out.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ RELATIVE_TOLERANCE = 1e-6
 """Smaller changes are rounding errors, as from undoing a perturbation."""
 
 MAX_SMALL_ELEMENTS = 512
-SAMPLED_ELEMENTS = 64
+SAMPLED_ELEMENTS = 128
 """A tensor of up to the first size is compared whole. The second is the size of a sample."""
 
 MAX_SUMMED_ELEMENTS = 2**24
@@ -50,8 +49,6 @@ class WriteDetector:
         self.ignored = {*ignored, *(slot.name for slot in layout.slots if slot.is_statistic)}
         """The names of the tensors that are not watched. Any thread may add to them."""
         self._comparisons: deque[tuple[_Fingerprinter, devices.HostCopy]] = deque()
-        self.takes_sums = True
-        """Whether the next `accept` sums the large tensors, and the checks that follow it."""
         self._num_ignored = -1
         self.accept()
 
@@ -61,14 +58,13 @@ class WriteDetector:
             self._num_ignored = len(self.ignored)
             watched = [slot for slot in self.layout.slots if slot.name not in self.ignored]
             self._fingerprinter = _Fingerprinter(watched, self.layout)
-        self._has_sums = self.takes_sums
-        self._accepted = self._fingerprinter.take(self._has_sums)
+        self._accepted = self._fingerprinter.take()
         self._versions = self._sum_versions()
 
     def check(self) -> None:
         """Compares the model with the latest `accept` or `check`, for `pop_writes`."""
         previous = self._accepted
-        self._accepted = self._fingerprinter.take(self._has_sums)
+        self._accepted = self._fingerprinter.take()
         if previous.is_cpu and torch.equal(previous, self._accepted):  # as after most steps
             return
         pair = devices.HostCopy(torch.stack([previous, self._accepted]))
@@ -93,7 +89,7 @@ class WriteDetector:
 
     def wait_changed(self) -> list[TensorSlot]:
         """Returns the tensors that the next `check` would find. Synchronizes."""
-        pair = torch.stack([self._accepted, self._fingerprinter.take(self._has_sums)])
+        pair = torch.stack([self._accepted, self._fingerprinter.take()])
         return self._wait_compared(self._fingerprinter, devices.HostCopy(pair))
 
     def _wait_compared(self, source: _Fingerprinter, pair: devices.HostCopy) -> list[TensorSlot]:
@@ -110,21 +106,19 @@ class _Fingerprinter:
         self._empty = torch.empty(0, dtype=layout.dtype, device=layout.device)
         self._create_views()
 
-    def take(self, has_sums: bool) -> Tensor:
+    def take(self) -> Tensor:
         """Returns the small tensors, and then the samples and the sums of the large ones."""
         if self._watch.has_changed():  # the script has assigned other tensors
             self._create_views()
         # Small tensors are the most numerous, and `cat` is fast if all its inputs are contiguous.
         parts = [self._empty, *self._small]
-        if self._samples:
-            parts.append(torch.cat(self._samples))
-        if self._samples and has_sums:
+        if self._summed:
             dtype = self._empty.dtype
             if self._empty.is_cpu:
                 sums = [_sum_on_cpu(values, dtype) for values in self._summed]
             else:  # sums of magnitudes, which miss a change of sign but need few kernels
                 sums = torch._foreach_norm(self._summed, 1, dtype)
-            parts.append(torch.stack(sums))
+            parts += [torch.cat(self._samples), torch.stack(sums)]
         return torch.cat(parts)
 
     def find_changed(self, before: np.ndarray, after: np.ndarray) -> list[TensorSlot]:
@@ -138,15 +132,13 @@ class _Fingerprinter:
 
         changed = []
         begin = 0
-        samples = [*self._small, *self._samples]
-        sum_index = sum(map(len, samples))
-        for slot, sample in zip(self.slots, samples, strict=True):
+        sum_index = len(before) - len(self._summed)
+        for slot, sample in zip(self.slots, [*self._small, *self._samples], strict=True):
             part = slice(begin, begin + len(sample))
             begin = part.stop
             largest = np.abs(before[part]).max()
             has_changed = excess[part].max() > largest
-            if _is_large(slot) and sum_index < len(before):
-                # The rounding errors of n elements add up to sqrt(n) times that of one.
+            if _is_large(slot):  # the rounding errors of n elements add up to sqrt(n) times one
                 has_changed |= excess[sum_index] > largest * math.sqrt(slot.shape.numel())
                 sum_index += 1
             if has_changed:
@@ -158,7 +150,7 @@ class _Fingerprinter:
         """Creates views of the tensors, which stay valid while those keep their addresses."""
         small = []
         samples = []
-        self._summed: list[Tensor] = []
+        summed = []
         for slot in self.slots:
             values = slot.values().detach()
             flat = _flat_view(values)
@@ -170,10 +162,11 @@ class _Fingerprinter:
             samples.append(flat[stride // 2 :: stride])
             if isinstance(slot.owner, nn.Embedding | nn.EmbeddingBag) and slot.owner.sparse:
                 values = values[:: math.ceil(len(flat) / MAX_SUMMED_ELEMENTS)]
-            self._summed.append(values)
+            summed.append(values)
         # The communicator may be reading these lists, so they are replaced and not modified.
         self._small = small
         self._samples = samples
+        self._summed = summed
         self._watch.record()
 
 

@@ -219,8 +219,7 @@ class RankRuntime:
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Implements `Averaging.batches`."""
-        yield from self._hooks.iterate(self.loop.batches(loader))
-        self.workers.write_monitor.pass_done()
+        return self._hooks.iterate(self.loop.batches(loader))
 
     def epochs(self, n: int) -> Iterator[int]:
         """Implements `Averaging.epochs`."""

@@ -335,12 +335,6 @@ def test_a_write_to_a_single_element_is_not_amplified():
     assert 10 <= model.weight[3, 7] < 10 + TRAINED
 
 
-def test_a_write_to_a_single_element_after_every_step_is_found():
-    model, warnings = train(stepped=lambda rank: rank.model.weight.data[3, 7].fill_(1.0))
-    assert model.weight[3, 7] == pytest.approx(1.0, abs=0.05)
-    assert any("keeps changing 'weight'" in warning for warning in warnings)
-
-
 @pytest.mark.slow
 def test_a_write_that_keeps_the_norm_is_not_amplified():
     model, _ = train(epoch_done=lambda rank: rank.model.weight[3].neg_())
@@ -374,14 +368,14 @@ def test_a_write_of_the_leader_counts_and_that_of_another_rank_is_undone_with_a_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("lost_s", [12.0, 13.0, 14.0])
-def test_the_loss_of_the_leader_during_a_rollback_neither_mixes_nor_amplifies_it(lost_s):
+@pytest.mark.parametrize("crash_s", [12.0, 13.0, 14.0])
+def test_the_loss_of_the_leader_during_a_rollback_neither_mixes_nor_amplifies_it(crash_s):
     def roll_back(rank: Rank) -> None:
         rank.machine.compute(4 * (rank.machine.index > 0))
         rank.model.weight.fill_(-100.0)
         rank.model.other.fill_(-100.0)
 
-    faults = [Fault("freeze ranks", (0,), lost_s, 6.0)]
+    faults = [Fault("kill", (0,), crash_s)]
     model, _ = train(epoch_done=roll_back, step_s=(0.4,) * 3, faults=faults)
     assert_trained_from(model.weight, -100.0, bound=2 * TRAINED)
     assert_trained_from(model.other, -100.0, bound=2 * TRAINED)

@@ -18,10 +18,6 @@ from lasgd.library.core.rank_counters import RankRequestFlags
 from lasgd.library.core.write_detector import WriteDetector
 from lasgd.library.runtime.engine.rank_context import RankContext
 
-STEPS_PER_SUM = 8
-"""On a CPU, summing the model in every step would take a tenth of a short one. An interval below
-REPEAT_STEPS still shows that a write to a few elements recurs."""
-
 
 class WriteMonitor:
     """Checks for external writes before each optimizer step, and accepts the values after it."""
@@ -71,8 +67,6 @@ class WriteMonitor:
         detector = self._detector
         if detector is None:
             return
-        is_on_cpu = detector.layout.device.type == "cpu"
-        detector.takes_sums = not is_on_cpu or self._steps % STEPS_PER_SUM == 1
         if detector.layout is self._replica.layout:
             detector.accept()
         else:  # parameters have been unfrozen
@@ -81,13 +75,6 @@ class WriteMonitor:
         while self._writes.recurring:
             self._warn_of_recurrence(self._writes.recurring.popleft())
         self._warn_if_undone(after_steps=WINDOW_STEPS)
-
-    def pass_done(self) -> None:
-        """Watches all elements until the next step, as most single writes follow an epoch."""
-        if self._detector is not None and not self._detector.takes_sums:
-            self._detector.check()
-            self._detector.takes_sums = True
-            self._detector.accept()
 
     def changed_parameters(self) -> list[str]:
         """Returns the watched parameters that have changed since the latest step. Synchronizes."""
