@@ -7,6 +7,8 @@ functions, but not while they are imported.
 
 from __future__ import annotations
 
+import contextlib
+
 import torch
 import torch.distributed as dist
 
@@ -17,6 +19,14 @@ from lasgd.library.system import host
 def has_default_group() -> bool:
     """Returns whether the script has called `init_process_group`."""
     return dist.is_available() and dist.is_initialized()
+
+
+def count_default_collectives() -> int:
+    """Returns how many collectives a default group of several ranks has begun, or 0 if unknown."""
+    if has_default_group() and dist.get_world_size() > 1:
+        with contextlib.suppress(AttributeError, RuntimeError):  # not every backend counts them
+            return dist.group.WORLD._get_sequence_number_for_group()  # type: ignore[union-attr]
+    return 0
 
 
 def gloo_build() -> str:

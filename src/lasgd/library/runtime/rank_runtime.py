@@ -219,6 +219,7 @@ class RankRuntime:
 
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Implements `Averaging.batches`."""
+        self._checks.begin_loop()
         return self._hooks.iterate(self.loop.batches(loader))
 
     def epochs(self, n: int) -> Iterator[int]:

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import format_ranks
+from lasgd.library.common.torch_distributed import count_default_collectives
 from lasgd.library.core.rank_counters import RankCounters
 from lasgd.library.core.status_header import RankMetricField, RankStatusField
 from lasgd.library.runtime.engine.rank_context import RankContext
@@ -40,6 +41,13 @@ class UsageChecks:
         self._duplicates = DuplicateBatchDetector(plan.role.module, self._counters, begin)
         self._schedule = LocalScheduleCheck(plan.optimizers[0], self._mean_lr)
         self._checks_speeds = plan.weighting is None and not plan.algorithm.is_synchronous
+        # The ranks of a node take their steps together, so they may call collectives.
+        self._checks_collectives = plan.role.is_alone and not plan.algorithm.is_synchronous
+        self._collectives: int | None = None  # their count at the latest step of this loop
+
+    def begin_loop(self) -> None:
+        """Called when a loop over `Averaging.batches` begins. Collectives may precede it."""
+        self._collectives = None
 
     def observe(self, batch: Any) -> None:
         """Observes a batch of `Averaging.batches`."""
@@ -50,6 +58,8 @@ class UsageChecks:
         members, _, table = self._context.peer_stats.headers
         self._duplicates.compare(members, table)
         self._schedule.step_done()
+        if self._checks_collectives:
+            self._check_collectives()
         if self._checks_speeds and self._counters.local_steps % OBSERVED_STEPS == 0:
             self._check_speeds(table)
 
@@ -65,6 +75,19 @@ class UsageChecks:
         rates.pop(self._context.group.rank, None)
         known = [lr, *filter(None, rates.values())]
         return sum(known) / len(known)
+
+    def _check_collectives(self) -> None:
+        """Warns once if the script has called a collective between two steps of one loop."""
+        previous = self._collectives
+        self._collectives = count_default_collectives()
+        if previous is None or previous == self._collectives:
+            return
+        self._checks_collectives = False
+        self._context.warn(
+            "the training loop calls a collective of torch.distributed. Ranks take different "
+            "numbers of steps, so it can hang, or be paired with another collective and return a "
+            "wrong value. Move it out of the loop, and report metrics with averaging.log"
+        )
 
     def _check_speeds(self, table: np.ndarray) -> None:
         """Warns once if the ranks have their own data, and that of some counts much more."""
