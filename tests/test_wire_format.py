@@ -23,10 +23,10 @@ import lasgd
 from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.network.key_value_service import KeyValueService
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.core import status_header
-from lasgd.library.core.rank_counters import SHARED_STATISTICS, RankRequestFlags
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
+from lasgd.library.core.status import status_header
+from lasgd.library.core.status.rank_counters import SHARED_STATISTICS, RankRequestFlags
+from lasgd.library.core.status.replica_health import Health
 from lasgd.library.recording.rank_reports import RankReport
 from lasgd.library.run_folder.records import RankSummary
 

@@ -42,9 +42,9 @@ from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
-from lasgd.library.core.communication_controller import QUANTIZE_STEPS
-from lasgd.library.core.optimizer_rules import groups_with_rules
-from lasgd.library.core.outer_momentum import default_outer_settings
+from lasgd.library.core.collectives.communication_controller import QUANTIZE_STEPS
+from lasgd.library.core.update_rule.optimizer_rules import groups_with_rules
+from lasgd.library.core.update_rule.outer_momentum import default_outer_settings
 from lasgd.library.system.cpu_cores import usable_cores
 from shared.reporting import Bar, Report, make_parser, read_results, result_path, run_card
 from shared.small_images import (

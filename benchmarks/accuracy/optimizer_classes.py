@@ -1,4 +1,4 @@
-"""Measures which rule of core/optimizer_rules.py suits further optimizers, in virtual time.
+"""Measures which rule of optimizer_rules.py suits further optimizers, in virtual time.
 
     pip install prodigyopt schedulefree lion-pytorch bitsandbytes transformers
     python benchmarks/accuracy/optimizer_classes.py            all optimizers, three seeds
@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import Optimizer
 
-from lasgd.library.core.optimizer_rules import RULES, Rule, class_name
+from lasgd.library.core.update_rule.optimizer_rules import RULES, Rule, class_name
 from shared import char_lm
 from shared.development_clusters import Cluster
 from shared.development_runs import create_loops, train_loops

@@ -35,7 +35,7 @@ import lasgd
 import simulated_device
 from lasgd.library.checkpoint.saving import CheckpointSaver
 from lasgd.library.checkpoint.storage import read_newest
-from lasgd.library.core import communication_controller
+from lasgd.library.core.collectives import communication_controller
 from mirror_transport import MirrorTransport
 from rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card

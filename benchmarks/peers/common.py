@@ -32,7 +32,7 @@ from torch import Tensor, nn
 
 from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.library.communication.rendezvous.torchrun import wait_transport
-from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.recording.rank_reports import RankReport, build_record
 from lasgd.library.run_folder.model_file import save_model
 from lasgd.library.run_folder.records import (

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean, geometric_mean
 
-from lasgd.library.core.averaging_benefit import expected_speedup
+from lasgd.library.core.run_state.averaging_benefit import expected_speedup
 from shared import decoupled_diloco
 from shared.development_clusters import CLUSTERS, MIXES, WITH_RIVAL
 from shared.development_speedups import SEEDS, Speedup, speedup_over_alone, speedup_over_rival

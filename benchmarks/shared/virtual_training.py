@@ -9,9 +9,9 @@ from torch.optim import Optimizer
 
 from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import EndReason
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.recipe.local_step import lr_factor
 
 WARMUP = 0.05

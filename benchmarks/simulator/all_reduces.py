@@ -56,7 +56,7 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
     import torch
 
     from lasgd.library.communication.rendezvous.torchrun import wait_transport
-    from lasgd.library.core.status_header import RankStatusField
+    from lasgd.library.core.status.status_header import RankStatusField
 
     group = wait_transport(timeout_s=60.0)
     header = torch.zeros(group.world_size, len(RankStatusField), dtype=torch.float64)

@@ -46,7 +46,7 @@ from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.library.algorithms import registry
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.status.status_header import RankStatusField
 from lasgd.library.run_folder.records import RunRecord, read_lines, read_run
 from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
 from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card, spread

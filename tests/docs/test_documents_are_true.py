@@ -10,8 +10,8 @@ from enum import Enum
 import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
-from lasgd.library.core import fragment_state
-from lasgd.library.core.fragment_state import ResidualState
+from lasgd.library.core.replica import fragment_state
+from lasgd.library.core.replica.fragment_state import ResidualState
 from lasgd.library.runtime.lifecycle import phase
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.recipe.settings import MAY_DIFFER, option

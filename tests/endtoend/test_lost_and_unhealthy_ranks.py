@@ -134,7 +134,7 @@ import time
 import torch
 from torch import nn
 
-from lasgd.library.core.replica_health import DivergenceDetector
+from lasgd.library.core.status.replica_health import DivergenceDetector
 
 examined = []  # one entry for each drift of this rank that was examined
 

@@ -10,7 +10,7 @@ import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.rank_counters import SHARED_STATISTICS
+from lasgd.library.core.status.rank_counters import SHARED_STATISTICS
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork
 

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from lasgd.library.core.algorithm_requests import AllReduceInput
-from lasgd.library.core.codecs import Codec, find_codec
-from lasgd.library.core.compressed_all_reduce import CompressedAllReduce
+from lasgd.library.core.collectives.algorithm_requests import AllReduceInput
+from lasgd.library.core.collectives.codecs import Codec, find_codec
+from lasgd.library.core.collectives.compressed_all_reduce import CompressedAllReduce
 
 
 def codec_named(name: str) -> Codec:

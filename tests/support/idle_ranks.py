@@ -6,8 +6,8 @@ import torch
 
 from lasgd.lab.simulator.cluster import SimulatedCluster
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.status.rank_counters import RankCounters
 from scripted_driver import Point
 
 

@@ -22,10 +22,10 @@ from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
 from lasgd.library.algorithms import registry
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.replica.replica_hooks import ReplicaHooks
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
 from scripted_driver import Point
 
 Rate = float | Callable[[float], float]

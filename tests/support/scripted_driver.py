@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.library.algorithms import registry
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     ComputeGradient,
@@ -25,11 +25,11 @@ from lasgd.library.core.algorithm_requests import (
     WaitLastStep,
     WaitNextRound,
 )
-from lasgd.library.core.fragment_state import ResidualState
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import RankStatusField, full_row, own_header
+from lasgd.library.core.replica.fragment_state import ResidualState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.status.status_header import RankStatusField, full_row, own_header
 
 
 class Ranks:

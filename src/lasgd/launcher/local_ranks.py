@@ -35,7 +35,7 @@ from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
-from lasgd.library.core.timeouts import LEADER_TIMEOUT_S
+from lasgd.library.core.run_state.timeouts import LEADER_TIMEOUT_S
 from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.library.system.ports import reserve_port
 from lasgd.library.system.signals import SIGKILL

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, MIN_TIMEOUT_S
 from lasgd.library.config.checks import check_integers, check_range
-from lasgd.library.core.flat_layout import check_not_lazy
+from lasgd.library.core.tensors.flat_layout import check_not_lazy
 from lasgd.library.runtime.optimizer.optimizer_hooks import check_optimizers, optimizer_parameters
 from lasgd.library.runtime.run_plan import RunArguments
 

@@ -12,16 +12,16 @@ from lasgd.library.common.protocol import PROTOCOL_VERSION, Amount, decode, deco
 from lasgd.library.common.torch_distributed import gloo_build
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.checks import check_budget
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.optimizer_rules import groups_with_rules
-from lasgd.library.core.outer_momentum import (
+from lasgd.library.core.status.rank_counters import SHARED_STATISTICS
+from lasgd.library.core.tensors.flat_layout import FlatLayout
+from lasgd.library.core.update_rule.optimizer_rules import groups_with_rules
+from lasgd.library.core.update_rule.outer_momentum import (
     MIN_FRAGMENTS,
     check_momentum,
     default_outer_settings,
     has_low_precision,
     with_precisions,
 )
-from lasgd.library.core.rank_counters import SHARED_STATISTICS
 from lasgd.library.run_files import RunFiles
 from lasgd.library.runtime.membership.initial_sync import wait_initial_sync
 from lasgd.library.runtime.nodes.role import Role

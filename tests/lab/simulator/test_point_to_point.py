@@ -22,7 +22,7 @@ from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.library.algorithms import common
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.common.errors import InternalError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     ComputeGradient,
     MessageChannel,
     Receive,
@@ -32,7 +32,7 @@ from lasgd.library.core.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 def transmit(

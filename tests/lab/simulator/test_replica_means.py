@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from lasgd.library.algorithms import registry
-from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
-from lasgd.library.core.replica_distance import consensus_distance, mean_replica
+from lasgd.library.core.replica.replica_distance import consensus_distance, mean_replica
+from lasgd.library.core.run_state.mean_collector import MeanCollector, MeanSnapshot
 from quadratics import Run
 
 pytestmark = pytest.mark.slow

@@ -17,12 +17,12 @@ from attach_options import attach_arguments
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.boost_preconditioner import BoostPreconditioner
-from lasgd.library.core.optimizer_rules import Rule
-from lasgd.library.core.outer_momentum import default_outer_settings
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.speed_weighting import LocalScaling
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.status.replica_health import Health
+from lasgd.library.core.update_rule.boost_preconditioner import BoostPreconditioner
+from lasgd.library.core.update_rule.optimizer_rules import Rule
+from lasgd.library.core.update_rule.outer_momentum import default_outer_settings
+from lasgd.library.core.weighting.speed_weighting import LocalScaling
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 from scripted_driver import Ranks
 from scripted_network import ScriptedNetwork

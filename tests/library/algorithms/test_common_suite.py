@@ -12,7 +12,7 @@ import torch
 
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.library.algorithms import registry
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
 from quadratics import Descent, Run, decaying
 from scripted_driver import Point
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.library.core.replica_health import MAX_DRIFT_GROWTH, Health
-from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_membership import HealthIncident
+from lasgd.library.core.replica.replica_hooks import ReplicaHooks
+from lasgd.library.core.run_state.run_membership import HealthIncident
+from lasgd.library.core.status.replica_health import MAX_DRIFT_GROWTH, Health
 from scripted_driver import Point, Ranks, vector
 
 BETA = 0.5
@@ -188,7 +188,7 @@ def test_without_outer_momentum_there_is_no_mean_to_measure_by():
 
 
 def test_a_large_fragment_is_measured_chunk_by_chunk(monkeypatch):
-    monkeypatch.setattr("lasgd.library.core.latest_mean.CPU_CHUNK_SIZE", 3)
+    monkeypatch.setattr("lasgd.library.core.update_rule.latest_mean.CPU_CHUNK_SIZE", 3)
     ranks = started(fragments=2)
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()

@@ -16,10 +16,10 @@ from test_topology import mixing_matrix
 
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.library.algorithms import ad_psgd, sgp
-from lasgd.library.core.algorithm_requests import Receive, ReceivedMessage, Send
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.collectives.algorithm_requests import Receive, ReceivedMessage, Send
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
 from quadratics import Run
 
 

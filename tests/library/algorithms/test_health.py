@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_membership import HealthIncident
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.replica.replica_hooks import ReplicaHooks
+from lasgd.library.core.run_state.run_membership import HealthIncident
+from lasgd.library.core.run_state.run_state import EndReason
 from scripted_driver import Point, Ranks, towards, vector
 
 

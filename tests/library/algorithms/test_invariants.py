@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from helpers import alone, small_model, train_step
 from lasgd.library.common.errors import PeerError
-from lasgd.library.core.rank_counters import RankRequestFlags
+from lasgd.library.core.status.rank_counters import RankRequestFlags
 from scripted_driver import Point, Ranks, towards, vector
 
 

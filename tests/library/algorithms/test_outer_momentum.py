@@ -8,9 +8,9 @@ import torch
 from helpers import slow
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.status.rank_counters import RankCounters
 from quadratics import Run, decaying
 from scripted_driver import Point
 

@@ -32,9 +32,9 @@ from lasgd.library.communication.network.message_stream import (
     OutgoingMessage,
     Priority,
 )
-from lasgd.library.core.communication_controller import CommunicationController
-from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
-from lasgd.library.core.status_header import (
+from lasgd.library.core.collectives.communication_controller import CommunicationController
+from lasgd.library.core.samples.sample_schedule import SamplerReport, SampleSchedule
+from lasgd.library.core.status.status_header import (
     HEADER_COLUMNS,
     STATISTIC_COLUMNS,
     RankStatusField,
@@ -109,7 +109,7 @@ def test_a_status_header_that_is_out_of_range_names_the_rank_and_the_column(colu
 
 
 def test_a_false_reservation_does_not_divide_epochs_for_ever(monkeypatch):
-    monkeypatch.setattr("lasgd.library.core.sample_schedule.MAX_EPOCHS_AHEAD", 10)
+    monkeypatch.setattr("lasgd.library.core.samples.sample_schedule.MAX_EPOCHS_AHEAD", 10)
     schedule = SampleSchedule.create((100, 0), (100, 1), None, {0: 4, 1: 4})
     with pytest.raises(PeerError, match="rank 1 needs"):
         schedule.updated({0: SamplerReport(0, 4, 4, 0.1), 1: SamplerReport(0, 2**50, 4, 0.1)})

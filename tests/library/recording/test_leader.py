@@ -16,7 +16,7 @@ from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.core.run_membership import MembershipChange
+from lasgd.library.core.run_state.run_membership import MembershipChange
 from lasgd.library.recording.rank_reports import member_events
 from lasgd.library.recording.trackers import TrackerSink
 from lasgd.library.run_folder.lock import RankFolderLock, lock_folder

@@ -20,9 +20,9 @@ from lasgd.library.common.errors import (
     InternalError,
     PeerError,
 )
-from lasgd.library.core.outer_momentum import MIN_FRAGMENTS
-from lasgd.library.core.run_state import EndReason, SharedRunState
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
+from lasgd.library.core.status.status_header import RankStatusField
+from lasgd.library.core.update_rule.outer_momentum import MIN_FRAGMENTS
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from replica_digests import wait_identical
 from scripted_driver import Point, vector

@@ -31,10 +31,10 @@ from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.tensors.flat_layout import FlatLayout
 from messengers import local_peers
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices

@@ -22,8 +22,8 @@ from lasgd.library.checkpoint import transfer
 from lasgd.library.common.protocol import decode, encode
 from lasgd.library.communication.network.messenger import Contact
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.update_scales import MAX_EXPONENT, AgreedScales
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.update_rule.update_scales import MAX_EXPONENT, AgreedScales
 from lasgd.library.recording.rank_reports import RankReport, rank_record
 from lasgd.library.run_folder import timeline
 from lasgd.library.runtime.membership.broadcast import (

@@ -22,19 +22,19 @@ from lasgd.library.communication.network.messenger import LinkStatus
 from lasgd.library.communication.transport import zmq_p2p
 from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
-from lasgd.library.core import sample_schedule
-from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
-from lasgd.library.core.membership_transition import MemberSyncState, plan_transition
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule
-from lasgd.library.core.shard_weighting import ShardWeighting
-from lasgd.library.core.status_header import (
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
+from lasgd.library.core.run_state.membership_transition import MemberSyncState, plan_transition
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.samples import sample_schedule
+from lasgd.library.core.samples.sample_schedule import SamplerReport, SampleSchedule
+from lasgd.library.core.status.status_header import (
     HEADER_COLUMNS,
     SAMPLER_COLUMN,
     RankStatusField,
     check_header,
 )
+from lasgd.library.core.weighting.shard_weighting import ShardWeighting
 from lasgd.library.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
 from lasgd.library.runtime.monitoring.stats import _rank_stats
 

@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from unittest import mock
 
-from lasgd.library.core import membership_transition
-from lasgd.library.core.membership_transition import MemberSyncState
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_membership import RunMembership
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state import membership_transition
+from lasgd.library.core.run_state.membership_transition import MemberSyncState
+from lasgd.library.core.run_state.run_membership import RunMembership
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.rank_runtime import RankRuntime
 

@@ -9,15 +9,15 @@ import torch
 from torch import Tensor
 
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     RoundPurpose,
 )
-from lasgd.library.core.codecs import Codec
-from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, chunk_blocks
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.collectives.codecs import Codec
+from lasgd.library.core.collectives.compressed_all_reduce import CompressedAllReduce, chunk_blocks
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 class InMemoryAllReduce:

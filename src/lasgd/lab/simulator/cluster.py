@@ -45,8 +45,8 @@ from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.library.algorithms.registry import Algorithm, CoroutineFactory
 from lasgd.library.common.errors import InternalError, format_ranks
 from lasgd.library.communication.transport.cost import ring_bytes_sent
-from lasgd.library.core import algorithm_requests as requests
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives import algorithm_requests as requests
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     Answer,
@@ -55,11 +55,11 @@ from lasgd.library.core.algorithm_requests import (
     StepOptimizer,
     WaitNextRound,
 )
-from lasgd.library.core.mean_collector import MeanCollector
-from lasgd.library.core.rank_counters import StepTimer
-from lasgd.library.core.replica_distance import mean_replica
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import RankStatusField, header_row
+from lasgd.library.core.replica.replica_distance import mean_replica
+from lasgd.library.core.run_state.mean_collector import MeanCollector
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import StepTimer
+from lasgd.library.core.status.status_header import RankStatusField, header_row
 
 STATUS_ROW_BYTES = 88
 """What a round is charged for each rank's status. It is fixed, so that stored simulations can be

@@ -9,11 +9,11 @@ from functools import partial
 from torch.optim import Optimizer
 
 from lasgd.library.algorithms.registry import Algorithm
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_health import WARM_UP_STEPS
-from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.replica.replica_hooks import ReplicaHooks
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.status.replica_health import WARM_UP_STEPS
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 
 

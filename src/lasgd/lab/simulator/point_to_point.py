@@ -12,7 +12,7 @@ from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkM
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     Answer,
     Receive,
     ReceivedMessage,

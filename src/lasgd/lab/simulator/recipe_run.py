@@ -19,13 +19,13 @@ from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.algorithms import registry
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, DivergenceError
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.mean_collector import MeanCollector, MeanSnapshot
-from lasgd.library.core.outer_momentum import split_sgd_momentum
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_distance import consensus_distance
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.replica.replica_distance import consensus_distance
+from lasgd.library.core.run_state.mean_collector import MeanCollector, MeanSnapshot
+from lasgd.library.core.run_state.run_state import EndReason
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.tensors.flat_layout import FlatLayout
+from lasgd.library.core.update_rule.outer_momentum import split_sgd_momentum
 from lasgd.library.recording.rank_reports import RankReport, build_record, rank_record
 from lasgd.library.run_folder.model_file import save_model
 from lasgd.library.run_folder.records import write_json_atomically, write_run

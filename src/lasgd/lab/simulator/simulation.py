@@ -25,9 +25,9 @@ from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
 from lasgd.library.algorithms.registry import Algorithm
-from lasgd.library.core.mean_collector import MeanCollector
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.mean_collector import MeanCollector
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from lasgd.launcher.instrumentation.seeded_batches import summarize_seeded
 from lasgd.launcher.instrumentation.stage import DATA, MODEL, Stage, checksum
 from lasgd.launcher.instrumentation.summaries import differs
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
-from lasgd.library.core.optimizer_rules import Rule, rule_of
+from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
 from lasgd.library.runtime.monitoring.model_inputs import register_input_hook
 
 SEED = 0

@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 from lasgd.launcher.instrumentation.protocol import Fingerprint, Summary
 from lasgd.launcher.instrumentation.stage import is_plain
 from lasgd.launcher.instrumentation.summaries import summarize
-from lasgd.library.core.write_detector import sampling_stride
+from lasgd.library.core.replica.write_detector import sampling_stride
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters
 
 SUMMARIZED_ELEMENTS = 2**16

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from torch import Tensor
 
 from lasgd.launcher.instrumentation.stage import Stage, is_plain
-from lasgd.library.core.optimizer_rules import Rule, rule_of
-from lasgd.library.core.outer_momentum import ADAM_LR_EXPONENT
+from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
+from lasgd.library.core.update_rule.outer_momentum import ADAM_LR_EXPONENT
 
 MAX_YOUNG_STEPS = 32
 """A state with at most this many steps is not worth sending, because a helper's is soon as good."""

@@ -16,7 +16,7 @@ from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.launcher.instrumentation.speedup_meter import SpeedupMeter, Step
 from lasgd.launcher.instrumentation.training_loop import TrainingLoop
 from lasgd.launcher.processes.notices import print_notice
-from lasgd.library.core.optimizer_rules import Rule, rule_of
+from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
 
 ADVICE_STEPS = 8
 """The shared steps after which the speeds are known."""

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from lasgd.launcher.instrumentation.batch_division import smallest_part
 from lasgd.launcher.instrumentation.passes import Pass
 from lasgd.library.common.errors import format_count
-from lasgd.library.core.write_detector import sampling_stride
+from lasgd.library.core.replica.write_detector import sampling_stride
 
 MODEL = "the model"
 DATA = "the data"

@@ -1,8 +1,8 @@
 """The training algorithms, one module each, written as coroutines without I/O or threads.
 
 An algorithm yields requests such as "compute a gradient" or "all-reduce these values"
-(core/algorithm_requests.py). A driver executes them, either on a real rank or in the simulator, so
-each algorithm has only one implementation.
+(core/collectives/algorithm_requests.py). A driver executes them, either on a real rank or in the
+simulator, so each algorithm has only one implementation.
 
 Read the modules in this order:
 

@@ -29,7 +29,7 @@ from enum import IntEnum
 
 from lasgd.library.algorithms import topology
 from lasgd.library.algorithms.common import WeightedMean, final_average
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     ComputeGradient,
     MessageChannel,
     Receive,
@@ -40,8 +40,8 @@ from lasgd.library.core.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

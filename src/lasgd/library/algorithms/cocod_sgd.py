@@ -17,14 +17,14 @@ exact average.
 from __future__ import annotations
 
 from lasgd.library.algorithms.common import final_average, local_steps
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     Requests,
     StartAllReduce,
     WaitAllReduce,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
@@ -19,8 +19,8 @@ from lasgd.library.core.algorithm_requests import (
     WaitLastStep,
     WaitNextRound,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import EndReason, SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
 
 
 def local_steps(count: int) -> Requests:

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 from lasgd.library.algorithms import topology
 from lasgd.library.algorithms.common import WeightedMean, final_average
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
     Answer,
     ComputeGradient,
@@ -32,8 +32,8 @@ from lasgd.library.core.algorithm_requests import (
     StepOptimizer,
     StopResponse,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

@@ -21,15 +21,15 @@ from dataclasses import dataclass
 
 from lasgd.library.algorithms.common import local_steps
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     ComputeGradient,
     Requests,
     StepOptimizer,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from lasgd.library.algorithms.common import final_average, local_steps, pull_towards
 from lasgd.library.algorithms.parameter_server import SERVER
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     ComputeGradient,
     MessageChannel,
     Receive,
@@ -30,8 +30,8 @@ from lasgd.library.core.algorithm_requests import (
     StopResponse,
     WaitGossipEnd,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 DEFAULT_TOTAL_PULL = 0.9
 """The default of n alpha, which the paper calls beta."""

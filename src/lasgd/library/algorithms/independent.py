@@ -8,16 +8,16 @@ averaged. Each of the n ranks stops by itself after 1/n of the sample budget.
 
 from __future__ import annotations
 
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     ComputeGradient,
     Requests,
     StepOptimizer,
     StopResponse,
     WaitNextRound,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.round_pace import INITIAL_ROUND_INTERVAL_S
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.round_pace import INITIAL_ROUND_INTERVAL_S
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -37,7 +37,7 @@ from dataclasses import dataclass, replace
 
 from lasgd.library.algorithms.common import background_final_average, weighted_by_speed
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     ComputeGradient,
     FailedResponse,
@@ -46,9 +46,9 @@ from lasgd.library.core.algorithm_requests import (
     StopResponse,
     WaitNextRound,
 )
-from lasgd.library.core.outer_momentum import BoostStrength, boost_strength
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.update_rule.outer_momentum import BoostStrength, boost_strength
 
 MAX_BOOST = 10
 
@@ -64,7 +64,8 @@ class AlgorithmSettings:
       N. Ballas, M. Rabbat, "SlowMo", arXiv 1910.00643 (2020).
     - The boost adds kappa whitened(m - m') to both m and m' before the correction. Whitening
       equalizes the singular values of a weight matrix's update, so the boost lengthens the step of
-      the mean in the directions in which it has moved little (core/boost_preconditioner.py).
+      the mean in the directions in which it has moved little
+      (core/update_rule/boost_preconditioner.py).
 
     The defaults give the plain update rule. `lasgd.attach` derives other values from the optimizer:
     it splits a momentum of 0.9 into 0.8 outer and 0.5 local momentum, and from five ranks on it
@@ -148,7 +149,8 @@ def average_fragment(
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
     # sent. A sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) instead of
-    # adding outer momentum. What it leaves out decays slowly (core/compressed_all_reduce.py).
+    # adding outer momentum. What it leaves out decays slowly
+    # (core/collectives/compressed_all_reduce.py).
     outcome = yield AllReduceMean(sent)
     if isinstance(outcome, FailedResponse):
         # Nothing is lost, because the local steps are still in x_i. The next WaitNextRound either
@@ -171,7 +173,7 @@ def average_fragment(
     )
 
     # After a script has written to x_i, as by loading weights, all ranks take the leader's values
-    # (core/external_writes.py).
+    # (core/replica/external_writes.py).
     if run_state.writes.leader is not None:
         replica.writes.resolve(run_state.writes)
 

@@ -14,9 +14,9 @@ at which the budget is used up.
 from __future__ import annotations
 
 from lasgd.library.algorithms.common import local_steps
-from lasgd.library.core.algorithm_requests import AllReduceMean, Requests
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.collectives.algorithm_requests import AllReduceMean, Requests
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -21,7 +21,7 @@ from itertools import count
 
 from lasgd.library.algorithms.common import final_average
 from lasgd.library.algorithms.sgp import AlgorithmSettings, push_sum
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     ComputeGradient,
     MessageChannel,
     Requests,
@@ -30,8 +30,8 @@ from lasgd.library.core.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:

@@ -20,15 +20,15 @@ from dataclasses import dataclass
 
 from lasgd.library.algorithms.common import final_average, local_steps, pull_towards
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     Requests,
     StartAllReduce,
     WaitAllReduce,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from lasgd.library.algorithms.common import final_average, local_steps
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceResult,
     ComputeGradient,
     MessageChannel,
@@ -36,8 +36,8 @@ from lasgd.library.core.algorithm_requests import (
     StopResponse,
     WaitGossipEnd,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 SERVER = 0
 """The rank that runs the parameter server in a background thread."""

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 
 from lasgd.library.algorithms import local_sgd, sync_sgd
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import Requests
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.collectives.algorithm_requests import Requests
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

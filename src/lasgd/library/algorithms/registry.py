@@ -27,8 +27,12 @@ from lasgd.library.algorithms import (
     sync_sgd,
 )
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
-from lasgd.library.core.algorithm_requests import Requests
-from lasgd.library.core.outer_momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
+from lasgd.library.core.collectives.algorithm_requests import Requests
+from lasgd.library.core.update_rule.outer_momentum import (
+    MAX_LOCAL_MOMENTUM,
+    MIN_FRAGMENTS,
+    BoostStrength,
+)
 
 CoroutineFactory = Callable[..., Requests]
 """Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are
@@ -63,7 +67,7 @@ class Algorithm:
     error back."""
     supports_outer_momentum: bool = False
     """True if some of the optimizer's momentum can be converted to outer momentum
-    (core/outer_momentum.py)."""
+    (core/update_rule/outer_momentum.py)."""
     supports_uneven_steps: bool = True
     """True if a rank may take fewer local steps than the others and still finish with them."""
     must_run_after_leaving: bool = True

@@ -23,7 +23,7 @@ from itertools import count
 
 from lasgd.library.algorithms import topology
 from lasgd.library.algorithms.common import WeightedMean, final_average, local_steps
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
     Answer,
     MessageChannel,
@@ -33,8 +33,8 @@ from lasgd.library.core.algorithm_requests import (
     Send,
     StopResponse,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 @dataclass(frozen=True)

@@ -31,7 +31,7 @@ from torch import Tensor
 
 from lasgd.library.algorithms.common import local_steps
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     Answer,
@@ -45,8 +45,8 @@ from lasgd.library.core.algorithm_requests import (
     StepOptimizer,
     StopResponse,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 BLOCK = 4096
 """The number of consecutive values among which the k largest are chosen."""

@@ -20,14 +20,14 @@ all.
 
 from __future__ import annotations
 
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     ComputeGradient,
     Requests,
     StepOptimizer,
 )
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -12,8 +12,8 @@ from lasgd.library.communication.network.sockets import parse_address
 from lasgd.library.communication.transport.base import TransportFactory
 from lasgd.library.communication.transport.selection import TRANSPORTS, TransportSelector
 from lasgd.library.config.checks import check_integers, check_range
-from lasgd.library.core.codecs import check_wire
-from lasgd.library.core.communication_controller import FRAGMENT_LIMIT
+from lasgd.library.core.collectives.codecs import check_wire
+from lasgd.library.core.collectives.communication_controller import FRAGMENT_LIMIT
 
 MIN_TIMEOUT_S = 1e-3
 MAX_TIMEOUT_S = 30 * 24 * 3600.0
@@ -32,7 +32,7 @@ class AveragingConfig:
     {"boost": 0}."""
     wire: str = "auto"
     """The format in which "lasgd" sends averages, such as "fp32", "int8" or "sparse". "auto"
-    follows the link. `WIRE_FORMATS` in core/codecs.py lists them all."""
+    follows the link. `WIRE_FORMATS` in core/collectives/codecs.py lists them all."""
     fragments: int | Literal["auto"] = "auto"
     """The number of slices of the model, of which each round averages one. "auto" chooses up to 20
     to suit the link."""

@@ -12,8 +12,8 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from lasgd.library.common.protocol import decode, malformed, require
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.run_folder.records import (
     HealthEvent,
     MemberEvent,

@@ -17,7 +17,7 @@ from typing import Any
 
 from lasgd.library.common.errors import ConfigurationError, LasgdError, escape_controls
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
 from lasgd.library.recording.rank_reports import RankReport, build_record, rank_record
 from lasgd.library.run_folder.extension import has_smaller_budget, reopen_finished
 from lasgd.library.run_folder.lock import RankFolderLock

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from torch import Tensor, nn
 
-from lasgd.library.core.rank_counters import RankRequestFlags
+from lasgd.library.core.status.rank_counters import RankRequestFlags
 from lasgd.library.runtime.data.batch_iterator import Batch
 from lasgd.library.runtime.monitoring.stats import TrainingStats
 from lasgd.library.runtime.rank_runtime import RankRuntime

@@ -21,19 +21,19 @@ from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.communication_controller import MAX_UNDIVIDED_ELEMENTS
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.optimizer_rules import Rule, groups_with_rules, rule_of
-from lasgd.library.core.outer_momentum import MIN_FRAGMENTS, default_outer_momentum
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_budget import UNLIMITED_SAMPLES
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.sample_weighting import SampleWeighting
-from lasgd.library.core.speed_weighting import LocalScaling
-from lasgd.library.core.timeouts import THREAD_TIMEOUT_S
-from lasgd.library.core.write_detector import WriteDetector
+from lasgd.library.core.collectives.communication_controller import MAX_UNDIVIDED_ELEMENTS
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.replica.replica_hooks import ReplicaHooks
+from lasgd.library.core.replica.write_detector import WriteDetector
+from lasgd.library.core.run_state.run_budget import UNLIMITED_SAMPLES
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.run_state.timeouts import THREAD_TIMEOUT_S
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.tensors.flat_layout import FlatLayout
+from lasgd.library.core.update_rule.optimizer_rules import Rule, groups_with_rules, rule_of
+from lasgd.library.core.update_rule.outer_momentum import MIN_FRAGMENTS, default_outer_momentum
+from lasgd.library.core.weighting.sample_weighting import SampleWeighting
+from lasgd.library.core.weighting.speed_weighting import LocalScaling
 from lasgd.library.runtime.engine.averager import CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
 from lasgd.library.runtime.engine.guarded_rounds import GuardedRounds

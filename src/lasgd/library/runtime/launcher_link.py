@@ -9,7 +9,7 @@ from pathlib import Path
 
 from lasgd.library.common.rank_state_file import INTERRUPTED, announce_process
 from lasgd.library.common.signals import exit_on_sigint, signal_handler
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
 from lasgd.library.runtime.fallback_model import FallbackSaver
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.rank_runtime import RankRuntime

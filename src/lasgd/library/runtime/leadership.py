@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 class Leadership:

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.flat_layout import memory_key
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
+from lasgd.library.core.tensors.flat_layout import memory_key
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.run_ending import RunEnding

@@ -14,9 +14,9 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.rank_counters import IntervalCallback
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.timeouts import THREAD_TIMEOUT_S, NoProgressTimeout
+from lasgd.library.core.run_state.timeouts import THREAD_TIMEOUT_S, NoProgressTimeout
+from lasgd.library.core.status.rank_counters import IntervalCallback
+from lasgd.library.core.status.replica_health import Health
 from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator, LoopPosition
 from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent

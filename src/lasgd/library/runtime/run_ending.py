@@ -6,8 +6,8 @@ import time
 import warnings
 
 from lasgd.library.common.errors import ConfigurationError, InternalError
-from lasgd.library.core.run_state import EndReason
-from lasgd.library.core.timeouts import POLL_INTERVAL_S
+from lasgd.library.core.run_state.run_state import EndReason
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.membership.final_buffers import wait_equal_buffers
 from lasgd.library.runtime.run_plan import RunPlan

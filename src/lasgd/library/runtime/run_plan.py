@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.runtime.nodes.role import Role
 
 

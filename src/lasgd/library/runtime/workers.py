@@ -11,14 +11,14 @@ from torch import Tensor
 
 from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import detail_level
-from lasgd.library.core.communication_controller import fewest_fragments
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.fragment_views import FragmentViews
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_health import WARM_UP_STEPS
-from lasgd.library.core.replica_hooks import ReplicaHooks, TensorTest
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.collectives.communication_controller import fewest_fragments
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.replica.replica_hooks import ReplicaHooks, TensorTest
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.status.replica_health import WARM_UP_STEPS
+from lasgd.library.core.tensors.flat_layout import FlatLayout
+from lasgd.library.core.tensors.fragment_views import FragmentViews
 from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator

@@ -14,8 +14,8 @@ import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.run_state import EndReason, SharedRunState
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.runtime.data.batch_iterator import WARN_AFTER_BATCHES, BatchIterator
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork

@@ -13,7 +13,7 @@ from torch import nn
 
 import lasgd
 from lasgd.library.common.errors import LasgdError
-from lasgd.library.core.status_header import HEADER_COLUMNS
+from lasgd.library.core.status.status_header import HEADER_COLUMNS
 from ports import free_port
 from replica_digests import wait_identical
 from warm_python import server

@@ -20,7 +20,7 @@ from helpers import (
     values,
 )
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices
 

@@ -25,8 +25,8 @@ from lasgd.library.common.errors import (
     PeerError,
 )
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.runtime.engine.ddp import GradientSyncedReplica
 from messengers import local_peers
 

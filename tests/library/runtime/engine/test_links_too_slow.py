@@ -11,10 +11,10 @@ from torch import nn
 
 import lasgd
 from faults.scripts import Machine, run_script
-from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.averaging_benefit import expected_speedup
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import HEADER_COLUMNS, RankStatusField
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.run_state.averaging_benefit import expected_speedup
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.status_header import HEADER_COLUMNS, RankStatusField
 from lasgd.library.runtime.monitoring.round_warnings import RoundWarnings
 
 LR = 1e-3

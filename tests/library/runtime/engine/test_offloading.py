@@ -11,7 +11,7 @@ from torch import nn
 
 import lasgd
 import simulated_device
-from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.runtime.engine import offloading
 from mirror_transport import MirrorTransport
 from simulated_devices import on_devices

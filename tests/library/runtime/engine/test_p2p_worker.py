@@ -23,10 +23,10 @@ from helpers import (
 )
 from lasgd.library.algorithms import osgp, registry
 from lasgd.library.common.errors import ConfigurationError, InternalError, PeerError
-from lasgd.library.core.algorithm_requests import MessageChannel, Receive, StopResponse
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import EndReason, SharedRunState
+from lasgd.library.core.collectives.algorithm_requests import MessageChannel, Receive, StopResponse
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.runtime.engine.p2p_worker import P2PWorker
 from lasgd.library.runtime.engine.rank_context import RankContext
 from scripted_network import ScriptedNetwork

@@ -14,9 +14,9 @@ from torch import nn
 import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.library.common.errors import PeerError
-from lasgd.library.core import end_plan
-from lasgd.library.core.communication_controller import CommunicationController
-from lasgd.library.core.compressed_all_reduce import CompressedRound
+from lasgd.library.core.collectives.communication_controller import CommunicationController
+from lasgd.library.core.collectives.compressed_all_reduce import CompressedRound
+from lasgd.library.core.run_state import end_plan
 from lasgd.library.runtime.membership.broadcast import _wait_forwarded
 from scripted_network import ScriptedNetwork, ScriptedTransport
 from simulated_device import current_device

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from lasgd.library.common.errors import InternalError, PeerError
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state.run_state import SharedRunState
 from lasgd.library.runtime.lifecycle import phase
 from lasgd.library.runtime.lifecycle.phase import MOVES, LifecyclePhase, RunLifecycle
 

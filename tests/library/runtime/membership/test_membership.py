@@ -14,12 +14,12 @@ from torch import nn
 
 from lasgd.library.algorithms.common import final_average
 from lasgd.library.common.errors import PeerError
-from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.run_state import EndReason, SharedRunState
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.collectives.algorithm_requests import AllReduceMean, AllReduceResult
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.status.replica_health import Health
+from lasgd.library.core.status.status_header import RankStatusField
 from lasgd.library.runtime.membership.manager import MembershipManager
 
 WAIT_S = 20.0

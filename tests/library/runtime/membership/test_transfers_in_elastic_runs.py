@@ -26,9 +26,9 @@ from lasgd.library.communication.network.store_server import StoreServer
 from lasgd.library.communication.rendezvous import membership_service
 from lasgd.library.communication.rendezvous.lighthouse_client import LighthouseRendezvous
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.core.algorithm_requests import FailedResponse
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.collectives.algorithm_requests import FailedResponse
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.replica_health import Health
 from lasgd.library.run_files import CheckpointedRunFiles
 from lasgd.library.runtime.membership import broadcast
 from lasgd.library.runtime.membership.frozen_weights import _wait_responsive
@@ -196,7 +196,7 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
 
     monkeypatch.setattr(MembershipManager, "wait_mean", failing)
     monkeypatch.setattr(SharedRunState, "set_members", poisoning)
-    monkeypatch.setattr("lasgd.library.core.membership_transition.MAX_STEPS_ALONE", 10**9)
+    monkeypatch.setattr("lasgd.library.core.run_state.membership_transition.MAX_STEPS_ALONE", 10**9)
     with elastic_run(monkeypatch, 2) as run:
         for rank in run.start(0, 0, wire=wire):
             rank.wait_training(30)
@@ -225,8 +225,8 @@ def test_a_joining_rank_gets_the_frozen_weights_from_another_member_if_its_sende
 
 @pytest.mark.slow
 def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch, fp32_rounds):
-    monkeypatch.setattr("lasgd.library.core.end_plan.MIN_END_S", 0.0)
-    monkeypatch.setattr("lasgd.library.core.end_plan.END_SHARE", 0.0)
+    monkeypatch.setattr("lasgd.library.core.run_state.end_plan.MIN_END_S", 0.0)
+    monkeypatch.setattr("lasgd.library.core.run_state.end_plan.END_SHARE", 0.0)
     with elastic_run(monkeypatch, 2) as run:
         for rank in run.start(0, 0, wire="sparse"):
             rank.wait_training()

@@ -14,8 +14,8 @@ from torch import nn
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.status_header import HEADER_COLUMNS, RankMetricField
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.status.status_header import HEADER_COLUMNS, RankMetricField
 from lasgd.library.runtime.monitoring.usage_checks import DuplicateBatchDetector
 from scripted_network import ScriptedNetwork
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
+from lasgd.library.core.status.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
 
 

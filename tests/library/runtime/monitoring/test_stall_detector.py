@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from helpers import LIMIT_S, raise_any, run_attached, train_step
-from lasgd.library.core.status_header import HEADER_COLUMNS, RankStatusField
+from lasgd.library.core.status.status_header import HEADER_COLUMNS, RankStatusField
 from lasgd.library.runtime.monitoring import stall_detector
 from lasgd.library.runtime.monitoring.stall_detector import MIN_STALL_S, StallDetector
 

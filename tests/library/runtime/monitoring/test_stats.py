@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from helpers import LIMIT_S, alone, raise_any, run_attached, small_model, train_step
-from lasgd.library.core.status_header import (
+from lasgd.library.core.status.status_header import (
     HEADER_COLUMNS,
     STATISTIC_COLUMNS,
     RankStatusField,

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import HEADER_COLUMNS
+from lasgd.library.core.status.replica_health import Health
+from lasgd.library.core.status.status_header import HEADER_COLUMNS
 from lasgd.library.runtime.nodes.node_roles import NodeFollower
 from lasgd.library.system import host
 from ports import free_port
@@ -54,7 +54,7 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
     from torch.nn.parallel import DistributedDataParallel
 
     import lasgd
-    from lasgd.library.core import end_plan
+    from lasgd.library.core.run_state import end_plan
 
     # as on a slow link, sparse rounds end without an exact average
     end_plan.MIN_END_S = end_plan.END_SHARE = 0.0

@@ -9,13 +9,13 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.replica_hooks import ReplicaHooks
-from lasgd.library.core.shard_weighting import ShardWeighting
-from lasgd.library.core.status_header import header_row
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.replica.replica_hooks import ReplicaHooks
+from lasgd.library.core.status.rank_counters import RankCounters, RankRequestFlags
+from lasgd.library.core.status.replica_health import Health
+from lasgd.library.core.status.status_header import header_row
+from lasgd.library.core.weighting.shard_weighting import ShardWeighting
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
 
 # Each element is steep on one rank and flat on the other, which Adam's own normalization cannot

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from helpers import needs_muon
-from lasgd.library.core.outer_momentum import ADAM_LR_EXPONENT
-from lasgd.library.core.speed_weighting import LocalScaling
+from lasgd.library.core.update_rule.outer_momentum import ADAM_LR_EXPONENT
+from lasgd.library.core.weighting.speed_weighting import LocalScaling
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride
 
 RANKS = 2 ** (1 / ADAM_LR_EXPONENT)

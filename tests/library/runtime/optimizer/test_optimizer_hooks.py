@@ -24,8 +24,8 @@ from helpers import (
     wait_all,
 )
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import AllReduceResult
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.run_state.run_state import EndReason
 from lasgd.library.runtime.optimizer.hyperparameters import MAX_BYPASSED_STEPS
 from lasgd.library.runtime.optimizer.optimizer_hooks import WARN_AFTER_STEPS
 from scripted_driver import vector

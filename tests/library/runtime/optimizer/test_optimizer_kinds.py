@@ -17,7 +17,7 @@ import lasgd
 import optimizer_tasks as tasks
 from helpers import raise_any, record_resets, small_model, train_step, values, wait_all
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.algorithm_requests import AllReduceResult
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
 from scripted_network import ScriptedNetwork
 
 pytestmark = pytest.mark.usefixtures("equal_speeds")

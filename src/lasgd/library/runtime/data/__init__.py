@@ -1,13 +1,15 @@
 """Iterates over the training loop's data until the budget is used.
 
 The ranks divide the dataset of a loader with an `ElasticSampler` by speed. A sample is identified
-by its *position* in the sequence of all passes over that dataset, and core/sample_schedule.py
-assigns ranges of positions to ranks. Any other loader is one rank's own data, which is repeated.
+by its *position* in the sequence of all passes over that dataset, and
+core/samples/sample_schedule.py assigns ranges of positions to ranks. Any other loader is one rank's
+own data, which is repeated.
 
 Read the modules in this order:
 
     sampler.py           ElasticSampler, which makes a DataLoader load given positions
     batch_iterator.py    `Averaging.batches` and `Averaging.epochs`
     shared_data.py       draws this rank's positions, and records which of them have been trained on
+    sample_cursor.py     this rank's progress through the positions that it is assigned
     repeated_loader.py   repeats a rank's own loader, or its fixed shard
 """

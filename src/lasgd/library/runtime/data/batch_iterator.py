@@ -12,9 +12,9 @@ from typing import Any, TypedDict, TypeVar
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import Count
-from lasgd.library.core.ranges import count
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.run_state import EndReason, SharedRunState
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
+from lasgd.library.core.samples.ranges import count
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.runtime.data.repeated_loader import RepeatedLoader
 from lasgd.library.runtime.data.sampler import ElasticSampler, find_sampler
 from lasgd.library.runtime.data.shared_data import DataPosition, SharedData

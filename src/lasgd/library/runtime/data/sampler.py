@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from lasgd.library.common.errors import ConfigurationError, DataError
 from lasgd.library.common.torch_distributed import has_default_group
-from lasgd.library.core.ranges import Ranges, count, split
+from lasgd.library.core.samples.ranges import Ranges, count, split
 
 
 class ElasticSampler(DistributedSampler):

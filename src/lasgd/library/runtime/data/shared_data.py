@@ -17,12 +17,12 @@ from torch.utils.data import DataLoader
 
 from lasgd.library.common.errors import ConfigurationError, DataError, format_count
 from lasgd.library.common.protocol import Count
-from lasgd.library.core.ranges import Ranges, count, subtract, union
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.sample_cursor import SampleCursor
-from lasgd.library.core.sample_schedule import SamplerReport, SampleSchedule, check_datasets
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.samples.ranges import Ranges, count, subtract, union
+from lasgd.library.core.samples.sample_schedule import SamplerReport, SampleSchedule, check_datasets
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.runtime.data.repeated_loader import set_epoch
+from lasgd.library.runtime.data.sample_cursor import SampleCursor
 from lasgd.library.runtime.data.sampler import ElasticSampler, batch_size_of
 
 

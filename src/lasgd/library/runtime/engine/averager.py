@@ -1,6 +1,7 @@
 """Computes the mean of one round over the transport, in full precision or compressed.
 
-core/compressed_all_reduce.py has the arithmetic of compressed rounds. This module moves their data.
+core/collectives/compressed_all_reduce.py has the arithmetic of compressed rounds. This module moves
+their data.
 """
 
 from __future__ import annotations
@@ -21,18 +22,21 @@ from lasgd.library.common import devices
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.base import Segment
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     RoundPurpose,
 )
-from lasgd.library.core.codecs import Codec
-from lasgd.library.core.compressed_all_reduce import CompressedAllReduce, CompressedRound
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import RankStatusField, check_header
-from lasgd.library.core.stream_fences import StagingBuffer
+from lasgd.library.core.collectives.codecs import Codec
+from lasgd.library.core.collectives.compressed_all_reduce import (
+    CompressedAllReduce,
+    CompressedRound,
+)
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.status_header import RankStatusField, check_header
+from lasgd.library.core.tensors.stream_fences import StagingBuffer
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from lasgd.library.common.errors import InternalError, PeerError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     FailedResponse,

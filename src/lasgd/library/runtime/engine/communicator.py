@@ -24,14 +24,14 @@ import time
 from typing import Any
 
 from lasgd.library.common.errors import DivergenceError, InternalError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     Answer,
     StopResponse,
     WaitLastStep,
     WaitNextRound,
 )
-from lasgd.library.core.run_state import EndReason
+from lasgd.library.core.run_state.run_state import EndReason
 from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor

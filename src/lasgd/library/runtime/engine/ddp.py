@@ -26,14 +26,14 @@ from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.communication.transport.base import DDPProcessGroup
 from lasgd.library.communication.transport.gloo_process_group import release_process_group
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     FailedResponse,
 )
-from lasgd.library.core.flat_layout import Section, local_names, real_view
-from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.tensors.flat_layout import Section, local_names, real_view
 from lasgd.library.runtime.engine.blocking_rounds import BlockingRounds
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RequestHandlers, RuntimeComponent

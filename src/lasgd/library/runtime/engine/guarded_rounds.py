@@ -1,7 +1,7 @@
 """Keeps the main program of `lasgd run` from applying a mean that a helper has spoiled.
 
-An implausible mean (core/update_limits.py) is discarded before it becomes a correction, and ends
-the generation.
+An implausible mean (core/update_rule/update_limits.py) is discarded before it becomes a correction,
+and ends the generation.
 """
 
 from __future__ import annotations
@@ -11,15 +11,15 @@ import math
 import torch
 
 from lasgd.library.common.errors import PeerError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceMean,
     AllReduceResult,
     FailedResponse,
     RoundPurpose,
 )
-from lasgd.library.core.status_header import RankMetricField
-from lasgd.library.core.update_limits import PeakLimit, SustainedLimit
-from lasgd.library.core.write_detector import sampling_stride
+from lasgd.library.core.replica.write_detector import sampling_stride
+from lasgd.library.core.status.status_header import RankMetricField
+from lasgd.library.core.update_rule.update_limits import PeakLimit, SustainedLimit
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.engine.rounds import RoundExecutor

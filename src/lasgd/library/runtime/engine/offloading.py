@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.fragment_store import estimate_device_bytes
+from lasgd.library.core.replica.fragment_store import estimate_device_bytes
+from lasgd.library.core.tensors.flat_layout import FlatLayout
 
 MAX_USE = 0.75
 """The fraction of the GPU's memory that the process may reach with the averages. The rest is a

@@ -11,7 +11,7 @@ from typing import Any
 
 from lasgd.library.common.errors import InternalError, PeerError
 from lasgd.library.communication.transport.base import P2PMessage, P2PTransport
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     Answer,
     MessageChannel,
     Receive,
@@ -21,7 +21,7 @@ from lasgd.library.core.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.library.core.timeouts import POLL_INTERVAL_S
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase

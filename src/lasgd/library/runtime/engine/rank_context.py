@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.mean_collector import MeanCollector
-from lasgd.library.core.rank_counters import IntervalCallback, StepTimer
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.mean_collector import MeanCollector
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import IntervalCallback, StepTimer
 from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.monitoring.stats import RankStatusHistory

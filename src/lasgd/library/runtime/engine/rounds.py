@@ -12,15 +12,15 @@ from functools import partial
 from torch import Tensor
 
 from lasgd.library.common.errors import PeerError
-from lasgd.library.core.algorithm_requests import (
+from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     FailedResponse,
     RoundPurpose,
 )
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.status_header import RoundReport, check_header, full_row, own_header
+from lasgd.library.core.status.replica_health import Health
+from lasgd.library.core.status.status_header import RoundReport, check_header, full_row, own_header
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager

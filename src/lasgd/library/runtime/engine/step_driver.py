@@ -35,7 +35,12 @@ from enum import Enum
 from typing import Any
 
 from lasgd.library.common.errors import ConfigurationError, InternalError
-from lasgd.library.core.algorithm_requests import Answer, ComputeGradient, Request, StepOptimizer
+from lasgd.library.core.collectives.algorithm_requests import (
+    Answer,
+    ComputeGradient,
+    Request,
+    StepOptimizer,
+)
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 

@@ -1,7 +1,7 @@
 """Tells the write detector which changes of the model come from an optimizer, and warns the user.
 
-Any other change is an external write (core/external_writes.py). The monitor runs on the training
-thread.
+Any other change is an external write (core/replica/external_writes.py). The monitor runs on the
+training thread.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.external_writes import WINDOW_STEPS
-from lasgd.library.core.flat_layout import Section, TensorSlot
-from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.write_detector import WriteDetector
+from lasgd.library.core.replica.external_writes import WINDOW_STEPS
+from lasgd.library.core.replica.write_detector import WriteDetector
+from lasgd.library.core.status.rank_counters import RankRequestFlags
+from lasgd.library.core.tensors.flat_layout import Section, TensorSlot
 from lasgd.library.runtime.engine.rank_context import RankContext
 
 

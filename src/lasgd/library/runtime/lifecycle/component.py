@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
 
-from lasgd.library.core.algorithm_requests import Answer, Request
+from lasgd.library.core.collectives.algorithm_requests import Answer, Request
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 
 RequestHandlers = Mapping[type, Callable[[Any], Answer]]

@@ -17,7 +17,7 @@ from enum import Enum
 
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, InternalError, LasgdError, PeerError
-from lasgd.library.core.run_state import SharedRunState
+from lasgd.library.core.run_state.run_state import SharedRunState
 
 
 class LifecyclePhase(Enum):

@@ -11,14 +11,18 @@ from __future__ import annotations
 import logging
 import time
 
-from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceResult, RoundPurpose
-from lasgd.library.core.ranges import Ranges, count, union
-from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.round_format import MAX_DEPARTURE_S
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import flags_by_rank
+from lasgd.library.core.collectives.algorithm_requests import (
+    AllReduceInput,
+    AllReduceResult,
+    RoundPurpose,
+)
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.round_format import MAX_DEPARTURE_S
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.samples.ranges import Ranges, count, union
+from lasgd.library.core.status.rank_counters import RankRequestFlags
+from lasgd.library.core.status.replica_health import Health
+from lasgd.library.core.status.status_header import flags_by_rank
 
 MAX_CYCLES_WITHOUT_UPDATES = 3
 """For this many cycles, a rank that leaves sparse rounds repeats those in which another rank has

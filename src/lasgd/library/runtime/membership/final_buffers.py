@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.flat_layout import FlatLayout
+from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.runtime.membership.broadcast import digest, wait_broadcast, wait_resized
 from lasgd.library.runtime.membership.initial_sync import sent_to_joining_ranks
 

@@ -17,9 +17,13 @@ from collections.abc import Callable, Sequence
 from lasgd.library.common.errors import PeerError
 from lasgd.library.common.protocol import malformed
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.algorithm_requests import AllReduceInput, AllReduceMean, AllReduceResult
-from lasgd.library.core.flat_layout import ModelFragment
-from lasgd.library.core.replica import Replica
+from lasgd.library.core.collectives.algorithm_requests import (
+    AllReduceInput,
+    AllReduceMean,
+    AllReduceResult,
+)
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.tensors.flat_layout import ModelFragment
 
 RoundFunction = Callable[[AllReduceMean], AllReduceResult]
 """Runs one all-reduce with the current members, or raises PeerError."""

@@ -26,8 +26,8 @@ from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
-from lasgd.library.core.model_reader import ModelReader
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.status.status_header import RankStatusField
+from lasgd.library.core.tensors.model_reader import ModelReader
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resized

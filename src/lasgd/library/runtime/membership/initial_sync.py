@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.protocol import Count, Label, PositiveCount, decode, decompress
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.flat_layout import (
+from lasgd.library.core.tensors.flat_layout import (
     FlatLayout,
     Section,
     check_not_expanded,

@@ -37,20 +37,24 @@ from lasgd.library.common.protocol import (
 )
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
-from lasgd.library.core.algorithm_requests import AllReduceMean, AllReduceResult, FailedResponse
-from lasgd.library.core.communication_controller import FragmentCount
-from lasgd.library.core.flat_layout import FlatLayout
-from lasgd.library.core.membership_transition import (
+from lasgd.library.core.collectives.algorithm_requests import (
+    AllReduceMean,
+    AllReduceResult,
+    FailedResponse,
+)
+from lasgd.library.core.collectives.communication_controller import FragmentCount
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.membership_transition import (
     MembershipTransition,
     MemberSyncState,
     plan_transition,
 )
-from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.replica_health import Health
-from lasgd.library.core.round_format import MAX_DEPARTURE_S
-from lasgd.library.core.run_state import EndReason, SharedRunState
-from lasgd.library.core.run_state_schema import RunStateDict, check_run_state
+from lasgd.library.core.run_state.round_format import MAX_DEPARTURE_S
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
+from lasgd.library.core.run_state.run_state_schema import RunStateDict, check_run_state
+from lasgd.library.core.status.rank_counters import RankRequestFlags
+from lasgd.library.core.status.replica_health import Health
+from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
 

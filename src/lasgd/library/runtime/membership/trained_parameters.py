@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.replica import Replica
+from lasgd.library.core.replica.replica import Replica
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import RunLifecycle
 from lasgd.library.runtime.optimizer.optimizer_hooks import optimizer_parameters

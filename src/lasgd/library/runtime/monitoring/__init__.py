@@ -1,6 +1,7 @@
 """Statistics, metrics logging, and checks that detect problems during a run.
 
-What ranks report to each other travels in the status header of each round (core/status_header.py).
+What ranks report to each other travels in the status header of each round
+(core/status/status_header.py).
 
     stats.py            `Averaging.stats`, and how to add a field to it
     metrics_logger.py   `Averaging.log`, and the thread that feeds the run folder and the trackers

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from lasgd.library.common.devices import HostCopy
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.rank_counters import RankCounters
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.monitoring.stats import TrainingStats
 

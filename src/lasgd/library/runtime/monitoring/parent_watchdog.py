@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Callable
 
-from lasgd.library.core.rank_counters import RankCounters, RankRequestFlags
+from lasgd.library.core.status.rank_counters import RankCounters, RankRequestFlags
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.system.process_groups import is_parent_alive
 

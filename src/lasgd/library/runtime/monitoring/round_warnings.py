@@ -6,9 +6,9 @@ import logging
 
 import numpy as np
 
-from lasgd.library.core.averaging_benefit import expected_speedup
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_table import combined_speed
+from lasgd.library.core.run_state.averaging_benefit import expected_speedup
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.status_table import combined_speed
 
 MIN_SPEEDUP = 0.9
 MIN_TRANSFER_S = 30.0

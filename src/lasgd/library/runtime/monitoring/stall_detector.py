@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lasgd.library.core.status_header import RankStatusField
+from lasgd.library.core.status.status_header import RankStatusField
 
 MIN_STALL_S = 60.0
 """The minimum seconds without a local step before a rank counts as stalled."""

@@ -6,7 +6,7 @@ communication.
 To add a statistic, give `TrainingStats` or `RankStats` a field. It then appears in progress.jsonl,
 and in the trackers if it is a number. Compute it in `stats` or in `_rank_stats`, unless only its
 own rank knows it. In that case, count it in `RankCounters` and add it to `SHARED_STATISTICS`, both
-in core/rank_counters.py.
+in core/status/rank_counters.py.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ import numpy as np
 from torch import Tensor
 
 from lasgd.library.communication.network.messenger import LinkStatus
-from lasgd.library.core.rank_counters import SHARED_STATISTICS
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.run_state import SharedRunState
-from lasgd.library.core.status_header import (
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.status.rank_counters import SHARED_STATISTICS
+from lasgd.library.core.status.status_header import (
     HEADER_COLUMNS,
     STATISTIC_COLUMNS,
     RankStatusField,

@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 
 from lasgd.library.common.errors import format_ranks
 from lasgd.library.common.torch_distributed import count_default_collectives
-from lasgd.library.core.rank_counters import RankCounters
-from lasgd.library.core.status_header import RankMetricField, RankStatusField
+from lasgd.library.core.status.rank_counters import RankCounters
+from lasgd.library.core.status.status_header import RankMetricField, RankStatusField
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.monitoring.model_inputs import batch_tensors, register_input_hook
 from lasgd.library.runtime.run_plan import RunPlan

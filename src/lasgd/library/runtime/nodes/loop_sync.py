@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable
 
 from torch import Tensor, nn
 
-from lasgd.library.core.flat_layout import ModelFragment
-from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.speed_weighting import LocalScaling
+from lasgd.library.core.status.rank_counters import RankRequestFlags
+from lasgd.library.core.tensors.flat_layout import ModelFragment
+from lasgd.library.core.weighting.speed_weighting import LocalScaling
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 

@@ -22,9 +22,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
-from lasgd.library.core.flat_layout import ModelFragment, memory_key
-from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.speed_weighting import LocalScaling
+from lasgd.library.core.status.rank_counters import RankRequestFlags
+from lasgd.library.core.tensors.flat_layout import ModelFragment, memory_key
+from lasgd.library.core.weighting.speed_weighting import LocalScaling
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.nodes.loop_sync import LoopSync
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.library.core.flat_layout import local_names, local_tensor
+from lasgd.library.core.tensors.flat_layout import local_names, local_tensor
 
 BUFFER_BYTES = 25 * 2**20
 """The bucket size of coalesced broadcasts."""

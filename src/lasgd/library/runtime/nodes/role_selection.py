@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.torchrun import is_single_host
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.flat_layout import local_tensor
+from lasgd.library.core.tensors.flat_layout import local_tensor
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
 from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader
 from lasgd.library.runtime.nodes.node_weights import NodeWeights

@@ -30,12 +30,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.library.common import devices
-from lasgd.library.core.flat_layout import real_view
-from lasgd.library.core.fragment_views import FragmentViews
-from lasgd.library.core.optimizer_rules import Rule, rule_of
-from lasgd.library.core.rank_counters import RankRequestFlags
-from lasgd.library.core.replica import Replica
-from lasgd.library.core.shard_weighting import ShardWeighting
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.status.rank_counters import RankRequestFlags
+from lasgd.library.core.tensors.flat_layout import real_view
+from lasgd.library.core.tensors.fragment_views import FragmentViews
+from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
+from lasgd.library.core.weighting.shard_weighting import ShardWeighting
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.optimizer.optimizer_hooks import wrap_closure
 

@@ -1,6 +1,7 @@
 """Substitutes local hyperparameters for the user's during each optimizer step.
 
-core/outer_momentum.py computes the values. See docs/design/0016-hyperparameter-overrides.md.
+core/update_rule/outer_momentum.py computes the values. See
+docs/design/0016-hyperparameter-overrides.md.
 """
 
 from __future__ import annotations
@@ -16,9 +17,14 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.core.flat_layout import memory_key
-from lasgd.library.core.optimizer_rules import Hyperparameters, Rule, groups_with_rules, rule_of
-from lasgd.library.core.outer_momentum import (
+from lasgd.library.core.tensors.flat_layout import memory_key
+from lasgd.library.core.update_rule.optimizer_rules import (
+    Hyperparameters,
+    Rule,
+    groups_with_rules,
+    rule_of,
+)
+from lasgd.library.core.update_rule.outer_momentum import (
     BoostStrength,
     boost_strength,
     extra_sparse_gain,
@@ -31,7 +37,7 @@ from lasgd.library.core.outer_momentum import (
     sparse_lr_scale,
     with_precisions,
 )
-from lasgd.library.core.speed_weighting import LocalScaling
+from lasgd.library.core.weighting.speed_weighting import LocalScaling
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.optimizer.optimizer_hooks import register_step_hooks, wrap_closure
 
@@ -60,7 +66,7 @@ class HyperparameterOverride(RuntimeComponent):
     """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
 
     Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`. An
-    optimizer without a rule (core/optimizer_rules.py) steps with those values too.
+    optimizer without a rule (core/update_rule/optimizer_rules.py) steps with those values too.
 
     Some parameters need other values than their group: those that are not averaged, that do not
     always have a gradient, or whose rows rarely do. They form groups of their own during the step,

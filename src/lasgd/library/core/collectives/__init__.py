@@ -1,0 +1,1 @@
+"""The requests of an algorithm, and the arithmetic and the choice of compressed all-reduces."""

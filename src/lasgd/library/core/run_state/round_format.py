@@ -1,0 +1,217 @@
+"""Decides what the next round sends: its codec, who reduces it, and whether it has the buffers.
+
+It is a part of `SharedRunState`. communication_controller.py chooses the codec that suits the link.
+This module adds the exceptions for ranks that join, leave or recover.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from lasgd.library.core.collectives.codec_implementations import SparseCodec
+from lasgd.library.core.collectives.codecs import Codec, find_codec
+from lasgd.library.core.collectives.communication_controller import CommunicationController
+from lasgd.library.core.run_state.round_pace import RoundPace
+from lasgd.library.core.run_state.run_membership import RunMembership
+from lasgd.library.core.status.rank_counters import RankRequestFlags
+from lasgd.library.core.status.status_header import RankStatusField, flags_by_rank
+from lasgd.library.core.status.status_table import previous_round_s
+
+MAX_DEPARTURE_S = 20.0
+"""The time in which a rank that leaves a run with sparse rounds sends the rest of its progress.
+Most clouds announce a preemption at least 30 seconds ahead."""
+
+BUFFER_SHARE = 0.2
+"""Sparse rounds spend this share of their payload on the model's uncompressed buffers."""
+
+MIN_BUFFER_COST_ROUNDS = 3
+"""Buffers take two more collectives, so even small ones count as the payload of this many
+rounds."""
+
+UNSENT_LIFETIME_STEPS = 250.0
+MAX_DECAY_PER_TURN = 1.5
+"""Progress that sparse rounds have not sent decays by 1 / e in this many local steps, but no faster
+than this while an average element waits for its turn (docs/design/0056-thin-links.md)."""
+
+
+class RoundFormat:
+    """The format of the next round, and the measurements of the link from which it follows."""
+
+    def __init__(
+        self,
+        controller: CommunicationController,
+        membership: RunMembership,
+        pace: RoundPace,
+        may_compress: bool,
+        is_local: bool,
+    ):
+        """Only reads `membership` and `pace`.
+
+        `is_local` means that all ranks share a host, in which case the link is not probed.
+        """
+        self.controller = controller
+        self._membership = membership
+        self._pace = pace
+        self.may_compress = may_compress
+        """False if every round of the run is fp32."""
+        # The compression of the round whose duration the next header reports. It is 0 if that
+        # duration says nothing about the current group.
+        self._size_ratio = 0.0
+
+        self.updating_share = 1.0
+        """The fraction of the ranks that sent new weights in the latest round."""
+        self._without_update: frozenset[int] = frozenset()  # they sent the latest mean instead
+
+        self.sends_buffers = True
+        """Whether the current sparse cycle includes the buffers."""
+        self._buffer_debt_bytes = 0.0  # by how much the buffers have exceeded BUFFER_SHARE
+
+        self._is_local = is_local
+        if not is_local:
+            controller.probe()
+
+    # The next round
+
+    @property
+    def codec(self) -> Codec | None:
+        """The codec of the next round, or None for fp32."""
+        if self._membership.some_lack_mean:
+            # Compressed rounds send differences from the latest mean, which these ranks lack.
+            return None
+        if self._membership.leaving and self.is_sparse and self._has_time_for_dense_cycle():
+            # Sparse rounds would leave most of the progress of the leaving ranks behind.
+            return find_codec("int8")
+        return self.controller.codec
+
+    @property
+    def is_sparse(self) -> bool:
+        """Whether rounds are sparse, apart from those for ranks that join or leave."""
+        return self.controller.wire == "sparse"
+
+    @property
+    def owners(self) -> list[bool]:
+        """Whether each member reduces a chunk of the next round, if that is compressed."""
+        membership = self._membership
+        # The compression error of a chunk's mean stays with the chunk's owner. These ranks would
+        # lose it or hold it back.
+        excluded = set(membership.leaving)
+        if isinstance(self.codec, SparseCodec):
+            excluded |= membership.unhealthy | self._without_update
+        owners = [rank not in excluded for rank in membership.members]
+        return owners if any(owners) else [True] * len(owners)
+
+    @property
+    def is_measuring_link(self) -> bool:
+        """Whether the controller is still finding out how fast the link is."""
+        return self.controller.is_probing or bool(self.controller.burst_bytes)
+
+    @property
+    def decay(self) -> float:
+        """The share of its unsent progress that a rank discards in the next round."""
+        codec = self.codec
+        if not isinstance(codec, SparseCodec) or self.controller.is_probing:
+            return 0.0
+        paced_steps = self.controller.fragments * self._pace.steps_per_round
+        cycle_steps = max(paced_steps, self._cycle_steps(codec))
+        return min(cycle_steps / UNSENT_LIFETIME_STEPS, MAX_DECAY_PER_TURN / codec.sparsity)
+
+    @property
+    def transfer_s(self) -> float:
+        """The seconds in which the link between hosts carries the model, or 0 if unmeasured."""
+        controller = self.controller
+        if self._is_local or not controller.has_measured_transfer:
+            return 0.0
+        return controller.times.transfer * self._pace.step_s
+
+    @property
+    def exact_average_s(self) -> float:
+        """The seconds of a cycle in fp32 if the latest mean could replace it, and otherwise 0."""
+        if not self.is_sparse or self.controller.is_probing or self._membership.some_lack_mean:
+            return 0.0
+        return self._cycle_steps(None) * self._pace.step_s
+
+    def _cycle_steps(self, codec: Codec | None) -> float:
+        """Returns the expected steps in which all fragments are averaged once with `codec`."""
+        controller = self.controller
+        load = controller.size_ratio(codec) / controller.fragments
+        return controller.fragments * controller.times.duration(load)
+
+    def _has_time_for_dense_cycle(self) -> bool:
+        """Returns whether a cycle in int8 would end before the leaving ranks must be gone."""
+        # A sparse round may be too short to tell latency from bandwidth, so all its time counts as
+        # transfer time.
+        controller = self.controller
+        growth = controller.size_ratio(find_codec("int8")) / controller.size_ratio(controller.codec)
+        dense_cycle_s = growth * self._cycle_steps(controller.codec) * self._pace.step_s
+        return 0 < dense_cycle_s <= MAX_DEPARTURE_S
+
+    # After a round
+
+    def adapt_to_link(self, table: np.ndarray, step_s: float) -> None:
+        """Gives the controller the duration of a round, if that describes the link.
+
+        Call it before `table` has changed the membership or the pace, while `codec` is still that
+        of the round that has carried it.
+        """
+        # A header is filled before its round, so it has the duration of the round before. The
+        # compression that belongs to a duration therefore has to be remembered for one round.
+        finished_codec = self.codec
+        size_ratio = self._size_ratio
+        self._size_ratio = self.controller.size_ratio(finished_codec)
+
+        round_s = previous_round_s(table)
+        # A rank that does not know the fragment count reports 0. All others report the same.
+        fragments = int(table[:, RankStatusField.FRAGMENTS].max())
+        if not step_s or not size_ratio or not fragments:
+            return
+        if not round_s and not isinstance(finished_codec, SparseCodec):
+            return
+        steps = max(round_s / step_s, 1e-9)  # a simulated round may take no time at all
+        self.controller.record(size_ratio, fragments, steps, max(1.0, self._pace.steps_per_round))
+
+    def update_senders(self, table: np.ndarray) -> None:
+        """Finds the ranks that had no new weights. The others carry their outer momentum."""
+        lacks_update = flags_by_rank(table, RankRequestFlags.NO_UPDATE)
+        members = self._membership.members
+        self._without_update = frozenset(itertools.compress(members, lacks_update))
+        weights = table[:, RankStatusField.WEIGHT]
+        updating_weight = float(weights[~lacks_update].sum())
+        self.updating_share = updating_weight / float(weights.sum()) if updating_weight else 1.0
+
+    def count_sparse_round(self, payload_bytes: int, buffer_bytes: int, ends_cycle: bool) -> None:
+        """Counts a completed sparse round, and decides whether the next cycle includes buffers."""
+        cost_bytes = 0
+        if buffer_bytes:
+            cost_bytes = max(buffer_bytes, MIN_BUFFER_COST_ROUNDS * payload_bytes)
+        debt_bytes = self._buffer_debt_bytes + cost_bytes - BUFFER_SHARE * payload_bytes
+        self._buffer_debt_bytes = max(0.0, debt_bytes)
+        if ends_cycle:
+            self.sends_buffers = not self._buffer_debt_bytes
+
+    # Membership changes
+
+    def set_members(self, is_local: bool) -> None:
+        """Forgets the measurements that describe only the previous group."""
+        # Rounds within one host have not measured the link that the run uses from now on.
+        if self._is_local and not is_local:
+            self.controller.probe()
+        self._is_local = is_local
+        self.controller.forget_rounds()
+        self._size_ratio = 0.0
+        self._without_update = frozenset()
+        self.sends_buffers = True
+        self._buffer_debt_bytes = 0.0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this part's entries of a `RunStateDict`."""
+        # What is left out is set by the membership change that follows, or by the next round.
+        return {"is_local": self._is_local, "controller": self.controller.state_dict()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads this part's entries of a `RunStateDict`."""
+        self._is_local = state["is_local"]
+        self.controller.load_state_dict(state["controller"])

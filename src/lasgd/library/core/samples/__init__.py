@@ -1,0 +1,1 @@
+"""Assigns the samples of a run to its ranks."""

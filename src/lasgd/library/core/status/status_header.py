@@ -1,0 +1,189 @@
+"""The columns of the status header, which every round all-reduces.
+
+The header is a table with one row per rank. It is float64, because float32 cannot represent sample
+counts above 2^24 exactly.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from enum import IntEnum, auto
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lasgd.library.common.protocol import MAX_SECONDS, malformed
+from lasgd.library.core.collectives.communication_controller import FRAGMENT_LIMIT
+from lasgd.library.core.samples.sample_schedule import SamplerReport
+from lasgd.library.core.status.rank_counters import (
+    SHARED_STATISTICS,
+    RankCounters,
+    RankRequestFlags,
+)
+from lasgd.library.core.status.replica_health import Health
+
+
+class RankStatusField(IntEnum):
+    """The columns from which all ranks derive the run's progress and schedule."""
+
+    SAMPLES = 0  # samples processed since this rank was started
+    LOCAL_STEPS = 1  # local steps taken since then
+    STEP_S = 2  # seconds per local step; 0: not known yet
+    # Seconds to the end of the latest round from when it was due, or else from when the rank
+    # entered it; 0: not known yet
+    ROUND_S = 3
+    FRAGMENTS = 4  # number of fragments in that latest round
+    WEIGHT = 5  # weight of this rank's contribution to this round
+    UNHEALTHY = 6  # a Health: the reason why this rank is recovering; 0 if it is healthy
+    LEFT = 7  # 1: this rank takes no more local steps
+    REQUESTS = 8  # a combination of RankRequestFlags flags
+    ELAPSED_S = 9  # seconds from the start of the run to this rank's latest step boundary
+
+
+STATISTIC_COLUMNS = {
+    name: column for column, name in enumerate(SHARED_STATISTICS, start=len(RankStatusField))
+}
+"""The column of each shared statistic. Simulated ranks omit these and all later columns."""
+
+
+class RankMetricField(IntEnum):
+    """The columns for checks. They never affect training."""
+
+    # hash of the rank's first batch; 0: unknown
+    FIRST_BATCH = len(RankStatusField) + len(STATISTIC_COLUMNS)
+    LEARNING_RATE = auto()  # if it changes in every step; 0: unknown
+    UPDATE_SIZE = auto()  # of a helper of an unchanged program, in this round; 0: unknown
+
+
+SAMPLER_COLUMN = max(RankMetricField) + 1
+"""The first of the columns with the rank's `SampleSchedule.dataset` and its `SamplerReport`."""
+
+NO_SAMPLER = (0, 0, *SamplerReport())
+
+HEADER_COLUMNS = SAMPLER_COLUMN + len(NO_SAMPLER)
+"""The number of header columns that real ranks send, including the monitoring columns."""
+
+
+class _Range(NamedTuple):
+    lowest: float
+    highest: float
+    smallest: float = 0.0  # the smallest positive value, because some columns are divisors
+
+
+_COUNT = _Range(0, 2**53, smallest=1)
+_SIGNED_COUNT = _Range(-(2**53), 2**53)
+_SECONDS = _Range(-MAX_SECONDS, MAX_SECONDS)
+_STEP_SECONDS = _Range(0, MAX_SECONDS, smallest=1e-12)
+_ANY = _Range(-math.inf, math.inf)  # which includes NaN
+_RANGES = {
+    # it may be negative while a first step is being corrected for a short batch
+    "SAMPLES": _SIGNED_COUNT,
+    "LOCAL_STEPS": _COUNT,
+    "STEP_S": _STEP_SECONDS,
+    "ROUND_S": _SECONDS,  # it is negative if a round ends before it was due
+    "FRAGMENTS": _Range(0, FRAGMENT_LIMIT),
+    "WEIGHT": _Range(0, 2**53),
+    "UNHEALTHY": _Range(min(Health), max(Health), smallest=1),
+    "LEFT": _Range(0, 1),
+    "REQUESTS": _COUNT,
+    "ELAPSED_S": _SECONDS,
+    **{name: _Range(-each.limit, each.limit) for name, each in SHARED_STATISTICS.items()},
+    "FIRST_BATCH": _COUNT,
+    "LEARNING_RATE": _ANY,
+    "UPDATE_SIZE": _ANY,
+    "DATASET_SIZE": _COUNT,
+    "DATASET_HASH": _COUNT,
+    # The fields of SamplerReport
+    "trained": _COUNT,
+    "reserved": _COUNT,
+    "batch_size": _COUNT,
+    "step_s": _STEP_SECONDS,
+    "paused_s": _Range(0, MAX_SECONDS),
+}
+"""The valid values of each column, in their order."""
+_LOWEST, _HIGHEST, _SMALLEST = np.array(list(_RANGES.values()), dtype=np.float64).T
+_IS_UNCHECKED = np.isinf(_HIGHEST)
+
+
+def check_header(table: np.ndarray, members: Sequence[int]) -> None:
+    """Raises MalformedMessageError, which names the rank, if a value is out of range.
+
+    `table` is the summed header, of shape (members, columns).
+    """
+    is_in_range = (table >= _LOWEST) & (table <= _HIGHEST)
+    is_too_small = (table > 0) & (table < _SMALLEST)
+    is_valid = (is_in_range & ~is_too_small) | _IS_UNCHECKED
+    if not is_valid.all():
+        row, column = np.argwhere(~is_valid)[0].tolist()
+        raise malformed(
+            f"rank {members[row]}",
+            "its status header",
+            f"{list(_RANGES)[column]} is {table[row, column]}",
+        )
+
+
+def flags_by_rank(table: np.ndarray, flag: RankRequestFlags) -> np.ndarray:
+    """Returns for each row of the status `table` whether its rank has set `flag`."""
+    requests = table[:, RankStatusField.REQUESTS].astype(np.int64)
+    return (requests & int(flag)) != 0
+
+
+def header_row(
+    counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
+) -> tuple[float, ...]:
+    """Returns one rank's values for the columns of `RankStatusField`, in their order."""
+    return (
+        counters.samples,
+        counters.local_steps,
+        counters.step_s,
+        round_s,
+        num_fragments,
+        weight,
+        health,
+        counters.has_left,
+        counters.requests,
+        counters.elapsed_s,
+    )
+
+
+class RoundReport(NamedTuple):
+    """The values of a real rank's row that its communicator collects just before a round."""
+
+    update_size: float = 0.0
+    sampler: tuple[float, ...] = ()  # empty without a sample schedule
+
+
+NO_REPORT = RoundReport()
+
+
+def full_row(
+    counters: RankCounters,
+    weight: float,
+    health: Health,
+    round_s: float,
+    num_fragments: int,
+    report: RoundReport = NO_REPORT,
+) -> tuple[float, ...]:
+    """Returns a real rank's row: `header_row`, then the monitoring and sampler columns."""
+    sampler = report.sampler or NO_SAMPLER
+    statistics = [statistic.read(counters) for statistic in SHARED_STATISTICS.values()]
+    return (
+        *header_row(counters, weight, health, round_s, num_fragments),
+        *statistics,
+        counters.first_batch,
+        counters.scheduled_lr,
+        report.update_size,
+        *sampler,
+    )
+
+
+def own_header(members: Sequence[int], rank: int, row: Sequence[float]) -> Tensor:
+    """Returns a status header that is zero except for the `full_row` of `rank`."""
+    # NumPy holds the GIL. PyTorch releases it in every operation, and on a machine with more busy
+    # threads than cores the communicator would wait milliseconds to get it back.
+    table = np.zeros((len(members), HEADER_COLUMNS))
+    table[members.index(rank)] = row
+    return torch.from_numpy(table)

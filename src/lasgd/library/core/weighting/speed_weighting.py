@@ -1,0 +1,193 @@
+"""Weights the ranks by their speed, so that slow ranks add to a fast one instead of diluting it.
+
+A plain mean of n replicas moves by 1 / n of every local step. That suits n equal ranks, but one
+fast rank among slow ones then makes only a fraction of the progress that it would make alone. With
+v_i for the speed of rank i relative to the fastest rank, the rule is:
+
+    weight of rank i in the mean             w_i = v_i
+    effective number of ranks                N   = sum_j v_j
+    factor of its learning rate              f_i = c / sqrt(v_i)
+    c, such that sum_j v_j f_j w_j = sum_j w_j
+
+The last line makes the mean advance by one full step per step of the fastest rank, as under DDP
+with batch sizes in proportion to the speeds. N takes the place of the world size in the scaling
+rules of outer_momentum.py. Equal ranks have w_i = f_i = 1 and N = n, and a rank whose peers stop
+approaches w_i = f_i = N = 1. docs/explanation/theory.md derives the square root.
+
+Outer momentum makes local steps several times shorter than the user's, which leaves room for f_i.
+Without it, SGD can diverge at a slightly higher learning rate. The rule is then w_i = v_i^2 and
+f_i = c, which keeps c near 1.
+
+A rank is slower only if both its recent step count and its reported step time say so. The count
+alone would discount the steps of a rank that has just paused, and the step time alone would trust
+any report. A rank without new weights has the speed of its count, so one that pauses stops diluting
+the others.
+
+It is a part of `SharedRunState`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from lasgd.library.core.status.status_header import RankStatusField
+from lasgd.library.core.status.status_table import typical_step_s, unhealthy_ranks
+from lasgd.library.core.weighting.recent_steps import RecentSteps
+
+WINDOW_STEPS = 20.0
+"""Speeds are measured over this many steps of the average rank."""
+INITIAL_STEPS = 6.0
+"""Every rank is credited with this many steps at first, so that the first few decide nothing."""
+MIN_TIMED_STEPS = 4
+"""The step time of a rank with fewer steps may be that of a warm-up or a compilation."""
+
+EQUAL_SPEED = 0.75
+"""A rank that reaches this fraction of the highest speed counts as equally fast."""
+TOLERANCE = 1.2
+"""A speed is kept while it is within this factor of the measured one."""
+
+MIN_TOTAL_WEIGHT = 0.25
+"""No weight is below this divided by the world size. That limits how far a rank can dominate the
+others with steps that take no time."""
+MAX_LR_SCALE = 4.0
+MAX_LR_SCALE_WITHOUT_MOMENTUM = 1.25
+"""The limits of f_i with and without outer momentum."""
+
+
+class LocalScaling(NamedTuple):
+    """What the hyperparameters of one rank's local steps depend on."""
+
+    ranks: float
+    """The effective number of ranks."""
+    lr_scale: float = 1.0
+    """A further factor of the learning rate."""
+    is_sparse: bool = False
+    """Whether the rounds are sparse."""
+    is_averaged: bool = True
+    """If False, the rank trains alone, with the user's hyperparameters."""
+    is_by_shard: bool = False
+    """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
+    beta_exponent: float | None = None
+    """If it is given, Adam has the user's betas to this power, in place of the local ones."""
+    is_amplified: bool = True
+    """If False, the run has given up outer momentum, so local steps have their full length."""
+
+
+class SpeedWeighting:
+    """Derives the ranks' weights and learning rate factors from the status table.
+
+    One thread updates it, and any thread may read it.
+    """
+
+    def __init__(self, is_enabled: bool, has_outer_momentum: bool = True):
+        """Unless it `is_enabled`, all ranks count as equally fast."""
+        self._is_enabled = is_enabled
+        self._has_outer_momentum = has_outer_momentum
+        self._recent = RecentSteps(WINDOW_STEPS, INITIAL_STEPS)
+        self._min_weight = 0.0
+        # A missing rank has the value 1. The dicts are replaced instead of modified, because other
+        # threads read them.
+        self._counted_speeds: dict[int, float] = {}
+        self._weights: dict[int, float] = {}
+        self._lr_scales: dict[int, float] = {}
+
+    def weight(self, rank: int, has_update: bool = True) -> float:
+        """Returns the weight of a rank in the mean, which is 1 for the fastest ranks."""
+        if not has_update:
+            return self._weight_at(self._counted_speeds.get(rank, 1.0))
+        return self._weights.get(rank, 1.0)
+
+    def lr_scale(self, rank: int) -> float:
+        """Returns the factor of a rank's learning rate."""
+        return self._lr_scales.get(rank, 1.0)
+
+    def effective_ranks(self, members: Sequence[int]) -> float:
+        """Returns the combined speed of the `members`, in units of the fastest one."""
+        speeds = self._counted_speeds
+        if not speeds:
+            return len(members)
+        # The fastest rank may have left since the latest round.
+        return max(1.0, math.fsum(speeds.get(rank, 1.0) for rank in members))
+
+    def step_s(self, members: Sequence[int], table: np.ndarray) -> float:
+        """Returns the seconds of a local step of the fastest ranks, or 0 if no rank knows yet."""
+        typical_s = typical_step_s(table)
+        if not self._counted_speeds:
+            return typical_s
+        is_fast = [rank not in self._counted_speeds for rank in members]
+        # The bound holds if the fastest rank reports an absurd step time.
+        return max(typical_step_s(table[is_fast]), typical_s * MIN_TOTAL_WEIGHT / len(members))
+
+    def update(self, members: Sequence[int], table: np.ndarray) -> None:
+        """Counts the steps in a round's status `table`."""
+        if not self._is_enabled:
+            return
+        totals = dict(zip(members, table[:, RankStatusField.LOCAL_STEPS].tolist(), strict=True))
+        self._recent.update(totals)
+        counts = self._recent.counts
+        # A rank that is catching up does not contribute yet, so it cannot make others look slow.
+        unhealthy = unhealthy_ranks(table, members)
+        contributing = [rank for rank in members if rank not in unhealthy] or members
+        highest = max(counts[rank] for rank in contributing)
+        if min(counts.values()) >= EQUAL_SPEED * highest:
+            self._counted_speeds = {}
+            self._weights = {}
+            self._lr_scales = {}
+            return
+
+        self._min_weight = MIN_TOTAL_WEIGHT / len(members)
+        measured = {rank: count / highest for rank, count in counts.items()}
+        self._update_counted_speeds(measured)
+        step_s = dict(zip(members, table[:, RankStatusField.STEP_S].tolist(), strict=True))
+        fastest_step_s = max(step_s[rank] for rank in members if rank not in self._counted_speeds)
+        speeds = dict.fromkeys(members, 1.0)
+        for rank in self._counted_speeds:
+            is_slower = 0 < fastest_step_s < EQUAL_SPEED * step_s[rank]
+            if is_slower and totals[rank] >= MIN_TIMED_STEPS:
+                speeds[rank] = max(measured[rank], fastest_step_s / step_s[rank])
+        self._update_weights(speeds)
+
+    def _update_counted_speeds(self, measured: Mapping[int, float]) -> None:
+        speeds = {}
+        for rank, speed in measured.items():
+            if speed >= EQUAL_SPEED:
+                continue
+            # A slow rank's count jumps at each of its steps, and its speed should not.
+            previous = self._counted_speeds.get(rank, 1.0)
+            is_close = previous / TOLERANCE <= speed <= previous * TOLERANCE
+            speeds[rank] = max(self._min_weight, previous if is_close else speed)
+        self._counted_speeds = speeds
+
+    def _weight_at(self, speed: float) -> float:
+        weight = speed if self._has_outer_momentum else speed * speed
+        return max(self._min_weight, weight)
+
+    def _update_weights(self, speeds: Mapping[int, float]) -> None:
+        weights = {rank: self._weight_at(speed) for rank, speed in speeds.items()}
+        if self._has_outer_momentum:
+            max_scale = MAX_LR_SCALE
+            scales = {rank: min(max_scale, 1 / math.sqrt(w)) for rank, w in weights.items()}
+        else:
+            max_scale = MAX_LR_SCALE_WITHOUT_MOMENTUM
+            scales = dict.fromkeys(weights, 1.0)
+        progress = math.fsum(speeds[rank] * scales[rank] * weights[rank] for rank in speeds)
+        common = math.fsum(weights.values()) / progress
+        self._weights = weights
+        self._lr_scales = {rank: min(max_scale, common * scale) for rank, scale in scales.items()}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns this part's entries of a `RunStateDict`."""
+        # The weights and the factors are left out, because every status table has them anew.
+        return {
+            "recent_steps": self._recent.state_dict(),
+            "speeds": list(self._counted_speeds.items()),
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Loads this part's entries of a `RunStateDict`."""
+        self._recent.load_state_dict(state["recent_steps"])
+        self._counted_speeds = dict(state["speeds"])

@@ -1,0 +1,131 @@
+"""Which changes of a model count as external writes, and when the model is copied."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from lasgd.library.core.replica import write_detector
+from lasgd.library.core.replica.copy_schedule import ALL_FRAGMENTS, CopySchedule
+from lasgd.library.core.replica.write_detector import WriteDetector
+from lasgd.library.core.tensors.flat_layout import FlatLayout
+from lasgd.library.core.update_rule.update_scales import AgreedScales
+
+
+def written(detector: WriteDetector) -> list[str]:
+    return [slot.name for slots in detector.pop_writes() for slot in slots]
+
+
+def detected(write, dtype: torch.dtype = torch.float32) -> list[str]:
+    model = nn.Linear(300, 200).to(dtype)
+    detector = WriteDetector(FlatLayout(model))
+    write(model.weight.data)
+    detector.check()
+    return written(detector)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64])
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda weight: weight[17, 3].add_(0.01),
+        lambda weight: weight[5].neg_(),
+        lambda weight: weight.clamp_(-0.05, 0.05),
+        lambda weight: weight.copy_(weight.flip(0)),
+        lambda weight: weight.mul_(0.99),
+    ],
+    ids=["one element", "a sign", "clamp", "permutation", "decay"],
+)
+def test_a_write_is_attributed_to_its_tensor(write, dtype):
+    assert detected(write, dtype) == ["weight"]
+
+
+@pytest.mark.parametrize("size", [3, 12, 127, 128, 192, 1000])
+@pytest.mark.parametrize("is_transposed", [False, True])
+def test_writes_that_keep_the_sum_and_the_diagonal_are_detected(size, is_transposed):
+    values = torch.randn(size, size)
+    model = nn.ParameterDict({"weight": values.T if is_transposed else values})
+    detector = WriteDetector(FlatLayout(model))
+    values.copy_((values + values.T) / 2)
+    detector.check()
+    assert written(detector) == ["weight"]
+
+
+@pytest.mark.parametrize(("is_sparse", "noticed_rows"), [(False, 3), (True, 1)])
+def test_only_a_large_table_with_sparse_gradients_is_measured_in_part(
+    monkeypatch, is_sparse, noticed_rows
+):
+    monkeypatch.setattr(write_detector, "MAX_SUMMED_ELEMENTS", 4000)
+    model = nn.Embedding(3000, 4, sparse=is_sparse)
+    detector = WriteDetector(FlatLayout(model))
+    noticed = 0
+    for row in range(3):
+        model.weight.data[row] += 1.0
+        noticed += len(detector.wait_changed())
+        detector.accept()
+    assert noticed == noticed_rows
+
+
+def test_a_perturbation_that_is_undone_up_to_rounding_is_no_write():
+    noise = 0.05 * torch.randn(200, 300)
+    assert detected(lambda weight: weight.add_(noise).sub_(noise)) == []
+
+
+def test_becoming_nan_is_no_write_because_the_rank_recovers_from_the_mean():
+    assert detected(lambda weight: weight[0].fill_(float("nan"))) == []
+
+
+def test_a_rollback_from_nan_is_a_write():
+    model = nn.Linear(300, 200)
+    model.weight.data.fill_(float("nan"))
+    detector = WriteDetector(FlatLayout(model))
+    model.weight.data.fill_(1.0)
+    detector.check()
+    assert written(detector) == ["weight"]
+
+
+def test_the_statistics_of_normalization_layers_are_no_writes_and_hide_none():
+    model = nn.BatchNorm1d(4)
+    detector = WriteDetector(FlatLayout(model))
+    model(torch.randn(8, 4))
+    model.bias.data.add_(1)
+    detector.check()
+    assert written(detector) == ["bias"]
+
+
+def test_a_large_bfloat16_tensor_is_summed_without_being_converted_whole():
+    limit = write_detector.MAX_CONVERTED_ELEMENTS
+    layout = FlatLayout(nn.ParameterList([torch.ones(3 * limit + 5, dtype=torch.bfloat16)]))
+    with torch.profiler.profile(profile_memory=True) as profile:
+        WriteDetector(layout)
+    assert max(event.self_cpu_memory_usage for event in profile.events()) <= 4 * limit
+
+
+def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ignored():
+    reports = torch.tensor([[1.0, 9.0, 1.0, 2.0], [1.0, 11.0, 0.0, 0.0], [0.0, 0.0, 0.0, 0.0]])
+    scales = AgreedScales()
+    scales.record(reports.mean(0), ["a", "b"])
+    assert scales.exponents == {"a": 10}
+
+
+def copied_fragments(rounds_by_step: list[int]) -> list[int]:
+    schedule, counts = CopySchedule(), []
+    for step, rounds in enumerate(rounds_by_step):
+        for _ in range(rounds):
+            schedule.count_round()
+        counts.append(schedule.fragments_due(step))
+    return counts
+
+
+def test_a_straggler_copies_as_many_fragments_as_rounds_fit_into_its_step():
+    assert copied_fragments([1, 1, 1, 4, 4]) == [2, 2, 2, 5, 5]
+
+
+def test_few_copies_are_made_while_a_round_lasts_many_steps():
+    counts = copied_fragments(([1] + [0] * 79) * 3)[-80:]
+    assert 0 < sum(counts) <= 12
+
+
+def test_the_whole_model_is_copied_once_rounds_have_stopped():
+    assert ALL_FRAGMENTS in copied_fragments([1, 1] + [0] * 15)

@@ -1,0 +1,460 @@
+"""What ranks conclude from the header: pure functions of the same tables."""
+
+from __future__ import annotations
+
+import pickle
+import random
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult, FailedResponse
+from lasgd.library.core.collectives.communication_controller import (
+    MAX_FRAGMENTS,
+    CommunicationController,
+)
+from lasgd.library.core.run_state.round_pace import (
+    INITIAL_ROUND_INTERVAL_S,
+    MAX_ROUND_INTERVAL_S,
+)
+from lasgd.library.core.run_state.run_membership import HealthIncident
+from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
+from lasgd.library.core.status.rank_counters import RankCounters, RankRequestFlags, StalenessStats
+from lasgd.library.core.status.status_header import RankStatusField, full_row, own_header
+from lasgd.library.core.status.status_table import MAX_FIRST_STEP_S
+
+
+def counters(samples=0, step_s=0.0, wants_stop=False, **fields) -> RankCounters:
+    result = RankCounters(1, local_steps=samples, samples=samples, recent_s=[step_s], **fields)
+    result.request(RankRequestFlags.END, wants_stop)
+    return result
+
+
+def agree(
+    run_states: list[SharedRunState],
+    tallies: list[RankCounters],
+    weights=None,
+    unhealthy=(),
+    round_s=0.0,
+    num_fragments=1,
+) -> None:
+    """One round: the headers' sum reaches every rank."""
+    weights = weights or [1.0] * len(run_states)
+    headers = [
+        own_header(
+            run_state.members,
+            rank,
+            full_row(tallies[rank], weights[rank], rank in unhealthy, round_s, num_fragments),
+        )
+        for rank, run_state in enumerate(run_states)
+    ]
+    total = torch.stack(headers).sum(0)
+    for run_state in run_states:
+        run_state.agree(AllReduceResult(None, total.clone()))
+
+
+def run_states(n: int, samples: int = 100, **options) -> list[SharedRunState]:
+    return [SharedRunState(n, samples, **options) for _ in range(n)]
+
+
+def test_the_next_round_is_due_after_the_median_ranks_step_not_after_the_stragglers():
+    ranks = run_states(4, steps_per_round=2.0)
+    agree(ranks, [counters(step_s=s) for s in (0.1, 0.1, 0.2, 9.0)])
+    assert {p.pause_s for p in ranks} == {0.2}
+
+
+def test_a_first_step_that_has_compiled_the_model_does_not_put_off_the_next_round_for_as_long():
+    ranks = run_states(2)
+    agree(ranks, [counters(1, step_s=60.0)] * 2)
+    assert ranks[0].pause_s == MAX_FIRST_STEP_S
+    agree(ranks, [counters(2, step_s=0.1)] * 2)
+    assert ranks[0].pause_s == 0.1
+
+
+def test_rounds_far_apart_come_sooner_where_a_milestone_or_the_end_is_near():
+    ranks = run_states(2, samples=1000, steps_per_round=1e6, evaluations=4)
+    # 15 samples a second, the next mark at 250
+    agree(ranks, [counters(100, step_s=0.1), counters(50, step_s=0.2)])
+    assert ranks[0].pause_s == pytest.approx(100 / 15)
+    agree(ranks, [counters(125, step_s=0.1), counters(124, step_s=0.2)])  # one sample short
+    assert ranks[0].pause_s == pytest.approx(0.1), "but never oftener than every local step"
+
+
+@pytest.mark.parametrize("step_s, pause_s", [(0.1, MAX_ROUND_INTERVAL_S), (100.0, 100.0)])
+def test_ranks_run_a_round_after_a_while_whatever_the_round_interval(step_s, pause_s):
+    ranks = run_states(2, samples=10**9, steps_per_round=1e6)
+    agree(ranks, [counters(10, step_s=step_s)] * 2)
+    assert ranks[0].pause_s == pause_s
+
+
+def test_of_two_ranks_the_faster_one_is_the_median():
+    ranks = run_states(2)
+    agree(ranks, [counters(step_s=0.4), counters(step_s=0.1)])
+    assert ranks[0].pause_s == 0.1
+
+
+def test_ranks_that_do_not_know_their_step_time_yet_do_not_count():
+    ranks = run_states(3)
+    agree(ranks, [counters(), counters(), counters()])
+    assert ranks[0].pause_s == INITIAL_ROUND_INTERVAL_S
+    agree(ranks, [counters(step_s=3.0), counters(), counters()])
+    assert ranks[0].pause_s == 3.0
+
+
+@given(
+    st.lists(st.lists(st.integers(0, 40), min_size=3, max_size=3), min_size=1, max_size=20),
+    st.integers(0, 4),
+)
+def test_all_ranks_see_every_milestone_and_the_end_in_the_same_round(rounds, marks):
+    ranks = run_states(3, samples=100, evaluations=marks)
+    tallies = [counters(), counters(), counters()]
+    for steps in rounds:
+        for one, more in zip(tallies, steps, strict=True):
+            one.samples += more
+        agree(ranks, tallies)
+        assert len({(p.end, p.evaluation, p.samples, p.round, p.progress) for p in ranks}) == 1
+        total = sum(t.samples for t in tallies)
+        assert (ranks[0].end is EndReason.SAMPLES) == (total >= 100)
+        assert ranks[0].progress == min(1.0, total / 100)
+
+
+def test_milestones_divide_the_budget_and_the_last_is_the_end_itself():
+    (run_state,) = run_states(1, samples=100, evaluations=4)
+    seen = []
+    for samples in (0, 24, 25, 49, 50, 75, 99, 100):
+        agree([run_state], [counters(samples)])
+        seen.append(run_state.evaluation)
+    assert seen == [0, 0, 1, 1, 2, 3, 3, 3]
+
+
+def test_without_milestones_none_is_ever_reached():
+    (run_state,) = run_states(1, samples=10)
+    agree([run_state], [counters(10)])
+    assert (run_state.evaluation, run_state.end) == (0, EndReason.SAMPLES)
+
+
+def test_one_rank_that_asks_to_stop_ends_all():
+    ranks = run_states(2, samples=100)
+    agree(ranks, [counters(25), counters(10)])
+    agree(ranks, [counters(25), counters(10, wants_stop=True)])
+    assert [p.end for p in ranks] == [EndReason.STOP] * 2
+
+
+def test_the_run_continues_while_one_rank_has_not_left():
+    ranks = run_states(2)
+    agree(ranks, [counters(1, has_left=True), counters(1)])
+    assert ranks[0].end is None
+    agree(ranks, [counters(1, has_left=True), counters(2, has_left=True)])
+    assert [p.end for p in ranks] == [EndReason.LEFT] * 2
+
+
+def test_the_end_once_agreed_stays():
+    (run_state,) = run_states(1, samples=5)
+    agree([run_state], [counters(5)])
+    agree([run_state], [counters(5, wants_stop=True, has_left=True)])
+    assert run_state.end is EndReason.SAMPLES
+
+
+def test_no_weight_at_all_is_divergence():
+    ranks = run_states(2)
+    agree(ranks, [counters(), counters()], weights=[0.0, 0.0], unhealthy=(0, 1))
+    assert ranks[1].end is EndReason.DIVERGED
+    assert ranks[1].membership.health_incidents == [HealthIncident(0, 1), HealthIncident(1, 1)]
+
+
+def test_sample_counts_above_two_to_the_24_are_exact():
+    ranks = run_states(3, samples=2**53)
+    counts = [2**24 + 1, 2**40 + 3, 2**52 - 2**41 + 7]
+    agree(ranks, [counters(c) for c in counts])
+    assert ranks[0].samples == sum(counts)
+    assert ranks[0].end is None
+
+
+def test_a_failed_round_changes_nothing():
+    (run_state,) = run_states(1)
+    agree([run_state], [counters(3, step_s=1.0)])
+    before = pickle.dumps(run_state)
+    run_state.agree(FailedResponse(RuntimeError()))
+    assert pickle.dumps(run_state) == before
+
+
+@pytest.mark.parametrize("name", ["end", "uses_latest_mean"])
+def test_assigning_an_attribute_of_a_part_to_the_run_state_fails(name):
+    (run_state,) = run_states(1)
+    with pytest.raises(AttributeError):
+        setattr(run_state, name, 1)
+
+
+def test_the_samples_of_a_checkpoint_stay_counted_also_for_a_rank_that_joins():
+    run_state, joined = run_states(2, samples=100)
+    run_state.resume(round_=7, samples=40, elapsed_s=0.0)
+    assert (run_state.round, run_state.progress) == (7, 0.4)
+    joined.load_state_dict(run_state.state_dict())
+    agree([run_state, joined], [counters(1), counters(2)])
+    assert [(each.round, each.samples) for each in (run_state, joined)] == [(8, 43)] * 2
+
+
+def test_the_header_is_zero_but_for_the_own_row():
+    run_state = SharedRunState(3, 10)
+    header = own_header(run_state.members, 1, full_row(counters(5), 1.0, False, 0.0, 2))
+    assert header[[0, 2]].abs().sum() == 0
+    assert header[1, RankStatusField.SAMPLES] == 5
+    assert header.dtype == torch.float64
+
+
+def test_step_time_is_the_median_of_the_latest_nine():
+    one = RankCounters(4)
+    one.start_clock(100.0)
+    now = 100.0
+    for seconds in [50.0] + [1.0] * 4 + [2.0] * 5 + [2.0]:
+        now += seconds
+        one.count_step(now)
+    assert (one.step_s, one.local_steps, one.samples) == (2.0, 11, 44)
+
+
+def test_staleness_before_the_first_merge_is_zero():
+    staleness = StalenessStats()
+    assert (staleness.mean_steps, staleness.max_steps) == (0.0, 0)
+    staleness.add(1)
+    staleness.add(4)
+    assert (staleness.mean_steps, staleness.max_steps) == (2.5, 4)
+
+
+# fragments="auto"
+
+
+class SimulatedLink:
+    """Rounds over a network where one of F fragments takes latency + bandwidth/F local steps, as
+    ranks run it: what is asked for takes effect when a cycle is complete, and a round tells how
+    long the one before it took.
+    """
+
+    def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, max_fragments=1000, seed=0, least=1):
+        self.latency = latency
+        self.bandwidth = bandwidth
+        self.noise = noise
+        self.max_fragments = max_fragments
+        self.run_state = SharedRunState(1, 10**9, fragments="auto", min_fragments=least)
+        self.num_fragments, self.cycle_position, self.latest = 1, -1, (0.0, 0)
+        self.random = random.Random(seed)
+        self.asked: list[int] = []
+
+    def run(self, rounds: int) -> int:
+        for _ in range(rounds):
+            self.cycle_position = (self.cycle_position + 1) % self.num_fragments
+            if self.cycle_position == 0:
+                self.num_fragments = min(self.run_state.fragments, self.max_fragments)
+            agree(
+                [self.run_state],
+                [counters(step_s=0.5)],
+                round_s=self.latest[0],
+                num_fragments=self.latest[1],
+            )
+            steps = (
+                self.latency + self.bandwidth / self.num_fragments
+            ) * self.random.lognormvariate(0, self.noise)
+            self.latest = (0.5 * steps, self.num_fragments)
+            self.asked.append(self.run_state.fragments)
+        return self.run_state.fragments
+
+    def changes(self) -> int:
+        return sum(a != b for a, b in zip(self.asked, self.asked[1:], strict=False))
+
+
+@pytest.mark.parametrize(
+    "delay, fragments", [(0.2, 1), (1.0, 1), (2.5, 3), (4.2, 5), (9.7, 10), (17, 17), (35, 20)]
+)
+def test_on_pure_bandwidth_the_fragments_are_the_delay_in_steps_rounded_up(delay, fragments):
+    wire = SimulatedLink(bandwidth=delay)
+    assert wire.run(60) == fragments
+    assert wire.changes() <= 1
+
+
+@pytest.mark.parametrize("latency", [0.5, 1.6, 3.3, 8.5])
+def test_on_pure_latency_the_vector_is_whole_again_once_cutting_has_won_nothing(latency):
+    wire = SimulatedLink(latency=latency)
+    assert wire.run(200) == 1
+    assert wire.changes() <= 2
+
+
+def age(fragments: int, latency: float, bandwidth: float) -> float:
+    """Mean age, in local steps, of what a rank knows of the others: rounds back to back, but one a
+    step at most.
+    """
+    round_steps = latency + bandwidth / fragments
+    return fragments * max(1.0, round_steps) / 2 + round_steps
+
+
+@pytest.mark.parametrize(
+    "latency, bandwidth", [(1, 9), (3, 3), (0.2, 6), (0.5, 4), (2, 15), (6, 1)]
+)
+def test_of_both_the_number_is_the_one_with_the_freshest_averages(latency, bandwidth):
+    wire = SimulatedLink(latency, bandwidth)
+    best = min(range(1, MAX_FRAGMENTS + 1), key=lambda f: age(f, latency, bandwidth))
+    assert abs(wire.run(200) - best) <= 1
+    assert age(wire.asked[-1], latency, bandwidth) <= 1.1 * age(best, latency, bandwidth)
+    assert wire.changes() <= 3
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize(
+    "latency, bandwidth, least, most", [(0, 10, 6, 16), (0.5, 4, 3, 7), (4, 0, 1, 2)]
+)
+def test_noise_does_not_make_it_flap(latency, bandwidth, least, most, seed):
+    wire = SimulatedLink(latency, bandwidth, noise=0.2, seed=seed)
+    wire.run(600)
+    assert wire.changes() <= 4
+    late = wire.asked[100:]
+    assert least <= min(late) and max(late) <= most
+
+
+@pytest.mark.parametrize(
+    "before, after, fragments", [((8, 0), (0, 8), 8), ((0, 8), (8, 0), 1), ((4, 0), (1, 19), 7)]
+)
+def test_a_network_that_becomes_another_one_is_learnt_again(before, after, fragments):
+    wire = SimulatedLink(*before)
+    wire.run(100)
+    # and three times slower, or nothing tells it
+    wire.latency, wire.bandwidth = 3 * after[0], 3 * after[1]
+    wire.run(200)
+    wire.latency, wire.bandwidth = after
+    assert abs(wire.run(300) - fragments) <= 1
+
+
+def test_one_slow_round_changes_nothing():
+    wire = SimulatedLink(bandwidth=5.0)
+    wire.run(50)
+    wire.bandwidth = 500.0
+    wire.run(1)
+    wire.bandwidth = 5.0
+    wire.run(50)
+    assert set(wire.asked[10:]) == {5}
+
+
+@pytest.mark.parametrize(
+    "before, after, fragments", [(4, 16, 16), (16, 4, 4), (5, 7, 7), (12, 0.5, 1), (0.5, 12, 12)]
+)
+def test_a_link_that_changes_its_speed_mid_run_is_followed(before, after, fragments):
+    wire = SimulatedLink(bandwidth=before)
+    wire.run(100)
+    wire.bandwidth = after
+    assert abs(wire.run(300) - fragments) <= 1
+    assert wire.changes() <= 6
+
+
+def test_rows_too_long_for_the_fragments_asked_for_end_in_a_stable_number():
+    wire = SimulatedLink(bandwidth=10.0, max_fragments=3)
+    wire.run(200)
+    assert wire.asked[-1] <= MAX_FRAGMENTS
+    assert wire.changes() <= 2
+
+
+def test_it_is_the_same_on_all_ranks():
+    ranks = run_states(3, fragments="auto")
+    for round_ in range(30):
+        agree(
+            ranks,
+            [counters(step_s=s) for s in (0.1, 0.2, 0.7)],
+            round_s=1.0 + 0.1 * (round_ % 3),
+            num_fragments=1,
+        )
+        assert len({p.fragments for p in ranks}) == 1
+    assert ranks[0].fragments > 1
+
+
+def test_a_given_number_of_fragments_is_never_changed():
+    ranks = run_states(1, fragments=3)
+    for _ in range(20):
+        agree(ranks, [counters(step_s=0.1)], round_s=5.0, num_fragments=3)
+    assert ranks[0].fragments == 3
+
+
+@pytest.mark.parametrize(
+    "latency, bandwidth, fragments", [(0, 0, 4), (0.1, 0.1, 4), (8, 0, 4), (0, 3, 4), (0, 8, 8)]
+)
+def test_it_begins_with_the_least_number_and_does_not_go_below(latency, bandwidth, fragments):
+    wire = SimulatedLink(latency, bandwidth, least=4)
+    assert abs(wire.run(200) - fragments) <= (fragments > 4)
+    assert wire.asked[0] == min(wire.asked) == 4
+    assert max(wire.asked) <= 8, "twice as many are enough to tell latency from bandwidth"
+    assert wire.changes() <= 3
+
+
+@given(st.lists(st.tuples(st.integers(1, 30), st.floats(1e-6, 1e6)), max_size=60))
+def test_whatever_is_measured_the_number_stays_within_its_bounds(samples):
+    controller = CommunicationController("fp32", "auto", 1, 10**6, 4)
+    for num_fragments, steps in samples:
+        controller.record(1.0, num_fragments, steps)
+        assert 1 <= controller.fragments <= MAX_FRAGMENTS
+
+
+def test_ranks_that_ask_for_no_header_hold_no_table_of_all_ranks():
+    SharedRunState(10**13, 1)  # the table would be larger than any memory
+
+
+def spent(elapsed_s: list[float], samples: int = 10) -> AllReduceResult:
+    table = torch.zeros(len(elapsed_s), len(RankStatusField), dtype=torch.float64)
+    table[:, RankStatusField.WEIGHT], table[:, RankStatusField.SAMPLES] = 1.0, samples
+    table[:, RankStatusField.ELAPSED_S] = torch.tensor(elapsed_s, dtype=torch.float64)
+    return AllReduceResult(torch.zeros(1), table)
+
+
+def test_a_budget_in_seconds_is_used_up_by_the_rank_that_has_come_furthest():
+    run_state = SharedRunState(2, samples=None, seconds=8.0, evaluations=4)
+    run_state.agree(spent([2.0, 1.0]))
+    assert (run_state.progress, run_state.evaluation, run_state.end) == (0.25, 1, None)
+    assert run_state.expected_samples == 80  # 20 in a quarter of the time
+    run_state.agree(spent([7.0, 7.5]))
+    assert (run_state.evaluation, run_state.end) == (3, None)
+    run_state.agree(spent([7.9, 8.0]))
+    assert run_state.progress == 1.0
+    assert run_state.end is EndReason.SAMPLES
+
+
+def test_a_round_comes_sooner_where_the_time_is_nearly_up():
+    run_state = SharedRunState(1, samples=None, seconds=10.0, steps_per_round=100)
+    outcome = spent([8.0])
+    assert outcome.header is not None
+    outcome.header[:, RankStatusField.STEP_S] = 0.1
+    run_state.agree(outcome)
+    assert run_state.pace.round_interval_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
+
+
+def test_ranks_that_agree_on_nothing_end_by_their_own_clock():
+    run_state, counters = SharedRunState(2, samples=None, seconds=1.0), RankCounters(batch_size=1)
+    counters.start_clock(50.0)
+    counters.count_step(50.6)
+    run_state.update_locally(counters)
+    assert run_state.end is None
+    counters.count_step(51.0)
+    run_state.update_locally(counters)
+    assert run_state.end is EndReason.SAMPLES
+
+
+def test_a_resumed_run_continues_counting_its_seconds():
+    counters = RankCounters(batch_size=1)
+    counters.continue_clock(7.0)
+    counters.start_clock(100.0)
+    counters.start_clock(101.0)  # after a wait: no new start
+    counters.count_step(102.0)
+    assert counters.elapsed_s == 9.0
+
+
+@pytest.mark.parametrize("budget", [{"samples": None}, {"samples": 3, "seconds": 1.0}])
+def test_a_budget_is_one_of_two(budget):
+    with pytest.raises(ConfigurationError, match="either a number of samples or one of seconds"):
+        SharedRunState(1, **budget)
+
+
+def test_a_run_probes_the_link_once_it_is_no_longer_on_one_host():
+    options = {"samples": 100, "wire": "auto", "model_size": (10**6, 4)}
+    assert SharedRunState(2, **options).wire == "sparse"
+    assert SharedRunState(1, **options).wire == "fp32"
+    run_state = SharedRunState(2, is_local=True, **options)
+    run_state.set_members([0, 1, 2], False, is_local=True)
+    assert run_state.wire == "fp32"
+    run_state.set_members([0, 1, 2, 3], False)
+    assert run_state.wire == "sparse"
