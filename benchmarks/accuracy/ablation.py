@@ -48,7 +48,7 @@ from shared.reporting import Bar, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns
 
 STEPS = 400
-QUICK_STEPS = 60
+QUICK_STEPS = 150
 
 # From D = 20 on, a run stays in the sparse rounds with which it begins.
 ALL_CLUSTERS = CLUSTERS | {
@@ -56,7 +56,6 @@ ALL_CLUSTERS = CLUSTERS | {
     "1, and 7 at 0.4": Cluster((1, *(0.4,) * 7)),
     "2 ranks, with a pause": Cluster((1, 1), pause_steps=150),
     "4 ranks, D = 19": Cluster((1,) * 4, 19),
-    "4 ranks, D = 4,000": Cluster((1,) * 4, 4000),
     "8 ranks, D = 19": Cluster((1,) * 8, 19),
     "8 ranks, D = 400": Cluster((1,) * 8, 400),
     "16 ranks, D = 19": Cluster((1,) * 16, 19),

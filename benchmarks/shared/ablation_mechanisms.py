@@ -10,11 +10,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 CORE = "lasgd.library.core."
-BOOST = CORE + "boost_preconditioner"
-CONTROLLER = CORE + "communication_controller"
-FORMAT = CORE + "round_format"
-MOMENTUM = CORE + "outer_momentum"
-SPEEDS = CORE + "speed_weighting"
+BOOST = CORE + "update_rule.boost_preconditioner"
+CONTROLLER = CORE + "collectives.communication_controller"
+FORMAT = CORE + "run_state.round_format"
+MOMENTUM = CORE + "update_rule.outer_momentum"
+SPEEDS = CORE + "weighting.speed_weighting"
 OVERRIDE = "lasgd.library.runtime.optimizer.hyperparameters"
 
 UNEQUAL = "1, 1/4, 1/4, 1/4"
@@ -79,7 +79,11 @@ MECHANISMS = {
     "boost": Mechanism(
         {f"{MOMENTUM}.DEFAULT_BOOST": 0.0},
         ["convnet | 8 ranks, D = 19", "convnet | 16 ranks, D = 19"],
-        [BOOST, f"{MOMENTUM}.boost_strength", f"{CORE}latest_mean.LatestMean.apply_boost"],
+        [
+            BOOST,
+            f"{MOMENTUM}.boost_strength",
+            f"{CORE}update_rule.latest_mean.LatestMean.apply_boost",
+        ],
     ),
     "damping of a boost that oscillates": Mechanism(
         {f"{BOOST}.STEADY_FLIP_RATE": 100.0, f"{BOOST}.MAX_FLIP_RATE": 101.0},
@@ -96,7 +100,7 @@ MECHANISMS = {
     "weighting by speed": Mechanism(
         {f"{SPEEDS}.EQUAL_SPEED": 0.0},
         [f"transformer | {VERY_UNEQUAL}", f"convnet | {UNEQUAL}"],
-        [SPEEDS, f"{CORE}recent_steps"],
+        [SPEEDS, f"{CORE}weighting.recent_steps"],
     ),
     "longer steps on slow ranks": Mechanism(
         {f"{SPEEDS}.MAX_LR_SCALE": 1.0}, [f"transformer | {UNEQUAL}", f"convnet | {UNEQUAL}"]
@@ -141,12 +145,12 @@ MECHANISMS = {
     "int8": Mechanism(
         {f"{CONTROLLER}._INT8_LIMITS": dict.fromkeys(["fp32", "int8"], (math.inf, 0.0))},
         ["transformer | 4 ranks, D = 19", "convnet | 4 ranks, D = 19"],
-        [f"{CORE}codec_implementations.Int8Codec"],
+        [f"{CORE}collectives.codec_implementations.Int8Codec"],
     ),
     "sparse rounds": Mechanism(
         {f"{CONTROLLER}.MIN_SPARSE_ELEMENTS": math.inf},
         ["transformer | 4 ranks, D = 400", "convnet | 4 ranks, D = 400"],
-        [f"{CORE}codec_implementations", CONTROLLER, FORMAT],
+        [f"{CORE}collectives.codec_implementations", CONTROLLER, FORMAT],
     ),
     "the length of sparse rounds: 4 steps instead of 0.8": Mechanism(
         {f"{CONTROLLER}.MIN_PAYLOAD_STEPS": 4.0},
@@ -173,6 +177,6 @@ MECHANISMS = {
     ),
     "the limit of that decay": Mechanism(
         {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
-        ["transformer | 4 ranks, D = 4,000", "words | 4 ranks, D = 4,000"],
+        ["words | 4 ranks, D = 1,600", "transformer | 4 ranks, D = 1,600"],
     ),
 }
