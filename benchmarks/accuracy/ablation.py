@@ -56,6 +56,7 @@ ALL_CLUSTERS = CLUSTERS | {
     "1, and 7 at 0.4": Cluster((1, *(0.4,) * 7)),
     "2 ranks, with a pause": Cluster((1, 1), pause_steps=150),
     "4 ranks, D = 19": Cluster((1,) * 4, 19),
+    "4 ranks, D = 4,000": Cluster((1,) * 4, 4000),
     "8 ranks, D = 19": Cluster((1,) * 8, 19),
     "8 ranks, D = 400": Cluster((1,) * 8, 400),
     "16 ranks, D = 19": Cluster((1,) * 16, 19),

@@ -177,6 +177,6 @@ MECHANISMS = {
     ),
     "the limit of that decay": Mechanism(
         {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
-        ["words | 4 ranks, D = 1,600", "transformer | 4 ranks, D = 1,600"],
+        ["words | 4 ranks, D = 4,000", "transformer | 4 ranks, D = 4,000"],
     ),
 }
