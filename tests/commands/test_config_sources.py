@@ -134,13 +134,10 @@ def test_resuming_what_is_no_run_says_so(tmp_path):
     with pytest.raises(ConfigurationError, match=r"cannot be read"):
         read_resumed_settings(tmp_path)
     (tmp_path / "settings.json").write_text(json.dumps({"learning_rate": 1}))
-    with pytest.raises(
-        ConfigurationError,
-        match=r"--resume: .*settings\.json: setting 'learning_rate' is not known",
-    ):
+    with pytest.raises(ConfigurationError, match=r"settings\.json is not from this version"):
         read_resumed_settings(tmp_path)
     (tmp_path / "settings.json").write_text("[]")
-    with pytest.raises(ConfigurationError, match="does not contain settings"):
+    with pytest.raises(ConfigurationError, match="is not from this version"):
         read_resumed_settings(tmp_path)
 
 

@@ -41,4 +41,4 @@ def adapt_optimizers(
     override = HyperparameterOverride(
         optimizers, scaling, algorithm.outer_momentum, algorithm.boost
     )
-    replica.hooks = replace(replica.hooks, extra_gain=override.extra_gain)
+    replica.set_hooks(replace(replica.hooks, extra_gain=override.extra_gain))

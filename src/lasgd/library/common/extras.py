@@ -10,7 +10,7 @@ from lasgd.library.common.errors import ConfigurationError
 MIN_TORCH = (2, 6)
 
 _RECORD = ("pydantic",)
-_TRAIN = ("cyclopts", "kornia", "PIL", "rich", "simplejpeg", "sklearn", *_RECORD)
+_TRAIN = ("cyclopts", "kornia", "PIL", "rich", "sklearn", *_RECORD)
 
 EXTRAS = {
     "record": _RECORD,

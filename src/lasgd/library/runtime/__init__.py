@@ -22,6 +22,7 @@ The other modules each implement one feature:
 
     mean_model.py              `Averaging.mean_model` and `Averaging.mean_weights`
     leadership.py              `Averaging.is_leader`
+    usage_checks.py            warnings of habits from DDP that would silently cost accuracy
     seeding.py                 different random numbers on each rank
     launcher_link.py           reporting to `lasgd run`, and leaving on SIGTERM or Ctrl-C
     fallback_model.py          saves a trained model that no script would save

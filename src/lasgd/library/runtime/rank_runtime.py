@@ -22,11 +22,11 @@ from lasgd.library.runtime.leadership import Leadership
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.mean_model import MeanModelProvider
-from lasgd.library.runtime.monitoring.usage_checks import UsageChecks
 from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks
 from lasgd.library.runtime.run_ending import RunEnding
 from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
+from lasgd.library.runtime.usage_checks import UsageChecks
 from lasgd.library.runtime.workers import RankWorkers
 
 JOIN_POLL_INTERVAL_S = 0.01

@@ -22,7 +22,7 @@ import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, wait_all
 from lasgd.library.common.errors import ConfigurationError, DataError
-from lasgd.library.runtime.monitoring.usage_checks import LocalScheduleCheck
+from lasgd.library.runtime.usage_checks import LocalScheduleCheck
 from scripted_network import ScriptedNetwork
 from training_runs import wait_until
 

@@ -16,7 +16,7 @@ from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.status.status_header import HEADER_COLUMNS, RankMetricField
-from lasgd.library.runtime.monitoring.usage_checks import DuplicateBatchDetector
+from lasgd.library.runtime.usage_checks import DuplicateBatchDetector
 from scripted_network import ScriptedNetwork
 
 

@@ -188,6 +188,10 @@ class FragmentState:
         self.views.sent.copy_(latest_mean)
         self.sent_step = step
 
+    def forget_mean(self) -> None:
+        """Records that the ranks have no common mean of this fragment until its next round."""
+        self.lacks_mean = True
+
     def record_averaged(self) -> None:
         """Records that a round has given all ranks a common mean of this fragment."""
         self.lacks_mean = False

@@ -185,7 +185,7 @@ class FragmentStore:
         assert self.latest_mean is not None
         self.latest_mean.relocate(self.latest_mean.values)
         for entry in self.states:
-            entry.lacks_mean = True
+            entry.forget_mean()
 
     def freeze(self) -> None:
         """Disables merges and hand-overs for the rest of the run."""

@@ -132,6 +132,10 @@ class Replica:
         self.final = FinalAverage(self.store, self.recovery, self.writes, hooks)
         self.fences.after_training()  # orders the communicator's first read after all of this
 
+    def set_hooks(self, hooks: ReplicaHooks) -> None:
+        """Replaces the hooks. Call it before the first round."""
+        self.hooks = hooks
+
     # 1. Snapshot
 
     def next_fragment(self, fragments: int) -> ModelFragment:

@@ -9,8 +9,7 @@ What ranks report to each other travels in the status header of each round
 The checks are independent of each other:
 
     stall_detector.py    a rank takes no local steps
-    usage_checks.py      a local learning rate schedule, identical batches, or unequal shards
-    round_warnings.py    the link is too slow, or only some ranks write to their weights
+    round_warnings.py    the link is too slow, or a round is held up
     parent_watchdog.py   torchrun was killed
 
 model_inputs.py has the forward hook through which checks see the training data.
