@@ -43,7 +43,7 @@ they do nothing. They enclose the accesses to shared tensors:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 
 import torch
@@ -73,7 +73,7 @@ from lasgd.library.core.update_rule.latest_mean import LatestMean
 from lasgd.library.core.update_rule.update_scales import UpdateScales, scaled_ranges
 
 Outcome = AllReduceResult | FailedResponse
-Momenta = list[tuple[int, float]]
+Momenta = Sequence[tuple[int, float]]
 """The end offset and the outer momentum of each range of parameters in a fragment."""
 
 
@@ -527,7 +527,7 @@ class Replica:
 
 def _momenta(fragment: ModelFragment, momentum: float, limit: Callable[[Tensor], float]) -> Momenta:
     """Gives each parameter of a fragment the round's `momentum`, but at most its own `limit`."""
-    runs: Momenta = []
+    runs: list[tuple[int, float]] = []
     for rows in fragment.rows if momentum else ():
         if rows.slot.section is Section.BUFFER:
             continue
