@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 
 from torch.optim import Optimizer
@@ -41,4 +40,4 @@ def adapt_optimizers(
     override = HyperparameterOverride(
         optimizers, scaling, algorithm.outer_momentum, algorithm.boost
     )
-    replica.set_hooks(replace(replica.hooks, extra_gain=override.extra_gain))
+    replica.set_extra_gain(override.extra_gain)

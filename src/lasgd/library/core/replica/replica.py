@@ -44,6 +44,7 @@ they do nothing. They enclose the accesses to shared tensors:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -132,9 +133,9 @@ class Replica:
         self.final = FinalAverage(self.store, self.recovery, self.writes, hooks)
         self.fences.after_training()  # orders the communicator's first read after all of this
 
-    def set_hooks(self, hooks: ReplicaHooks) -> None:
-        """Replaces the hooks. Call it before the first round."""
-        self.hooks = hooks
+    def set_extra_gain(self, extra_gain: Callable[[], float]) -> None:
+        """Replaces `hooks.extra_gain`. Call it before the first round."""
+        self.hooks = replace(self.hooks, extra_gain=extra_gain)
 
     # 1. Snapshot
 
