@@ -71,7 +71,7 @@ def test_a_run_recovers_from_nan_on_one_device_and_resumes_on_another(folder, fi
         wait_checkpoint(folder / "run", 4)
         command.signal(signal.SIGINT)
         assert command.wait() == 130, command.err
-    assert "rank 0 held NaN or Inf" in command.out + command.err
+    assert "rank 0 had NaN or Inf" in command.out
     with running(train(second, "--resume", "run", "--model", "own:Small")) as command:
         assert command.wait() == 0, command.err
     finished(folder / "run")

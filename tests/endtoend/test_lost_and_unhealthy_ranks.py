@@ -109,7 +109,7 @@ def test_a_rank_that_never_starts_is_named_after_the_time_out(tmp_path):
         Ranks(*QUICK, "--out", "run", "--start-timeout-s", "2", cwd=tmp_path, started=[0])
     ) as ranks:
         assert ranks.wait() == [1]
-        assert re.search(r"nothing from rank 1 after 2(\.\d+)? s", ranks.output(0))
+        assert re.search(r"nothing from rank 1 \(.* within 2 s\)", ranks.output(0))
         assert "Traceback" not in ranks.output(0)
     # What the failed start has left does not stand in the way of the next one.
     with running(Ranks(*QUICK, "--out", "run", cwd=tmp_path)) as ranks:

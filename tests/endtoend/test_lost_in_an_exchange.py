@@ -100,7 +100,7 @@ def run_ranks(folder: Path, samples: int, fault: int | str) -> list[float | str 
 
 @pytest.mark.parametrize(
     ("resumes", "number"),
-    [*((False, number) for number in (1, 2, 3, 4, 5, 12, 14, 15, 16)), (True, 4), (True, 13)],
+    [*((False, number) for number in (1, 2, 3, 4, 5, 11, 12, 13, 14)), (True, 4), (True, 13)],
 )
 def test_the_others_finish_without_a_timeout(tmp_path, resumes, number):
     if resumes:

@@ -84,7 +84,7 @@ def test_hosts_without_a_common_disk_resume_each_from_its_own(tmp_path):
         shutil.rmtree(disks[0])
         model = (disks[1] / "model.safetensors").read_bytes()
         assert all(end.wait(200) for end in start(both, Path("run"), "--samples 1000"))
-        assert "on this host holds a finished run" in output(both)
+        assert "run is not empty" in output(both)
         assert (disks[1] / "model.safetensors").read_bytes() == model
 
 

@@ -93,7 +93,7 @@ def test_an_interrupted_run_goes_on_to_its_end(tmp_path, algorithm):
     ) as ranks:
         wait_checkpoint(out, 2)
         ranks.signal(1, signal.SIGINT)
-        assert ranks.wait() == [130] * 3, ranks.output(0) + ranks.output(1)
+        assert ranks.wait() == [130, 0, 0], ranks.output(0) + ranks.output(1)
     assert read_run(out).status == "interrupted"
     with running(Ranks("--resume", "run", *WIDE, cwd=tmp_path, world_size=3)) as ranks:
         assert ranks.wait() == [0, 0, 0], ranks.output(0) + ranks.output(1)

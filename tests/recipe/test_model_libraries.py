@@ -232,7 +232,7 @@ def test_a_name_that_the_hub_rejects_is_not_blamed_on_the_network(monkeypatch):
 def test_a_model_folder_without_a_slash_gets_a_hint(tmp_path, monkeypatch):
     (tmp_path / "downloaded").mkdir()
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(ConfigurationError, match=r"write \./downloaded"):
+    with pytest.raises(ConfigurationError, match=r"a \./FOLDER"):
         build_model("downloaded", num_classes=3, channels=3, pretrained=True)
 
 

@@ -118,6 +118,9 @@ def wait_synchronized(plan: RunPlan, files: RunFiles) -> Mapping[int, int]:
         plan.config.start_timeout_s,
         has_checkpoint=files.has_checkpoint(),
         wait_checkpoint=lambda: files.wait_checkpoint(plan),
+        repeat_previous=lambda: group.wait_exchange(
+            "precisions", encode(plan.low_precision), plan.config.start_timeout_s
+        ),
     )
     role.wait_members(group)  # a lost rank may have changed the members
     if plan.samples is not None:

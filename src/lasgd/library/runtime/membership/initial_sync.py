@@ -50,12 +50,15 @@ def wait_initial_sync(
     timeout_s: float,
     has_checkpoint: bool = False,
     wait_checkpoint: Callable[[], None] = lambda: None,
+    repeat_previous: Callable[[], object] = lambda: None,
 ) -> dict[int, int]:
     """Compares settings and models, and gives every rank the lowest rank's tensors.
 
     A joining rank gets only the tensors that are not averaged.
 
     If any rank `has_checkpoint`, all call `wait_checkpoint` instead of receiving tensors.
+    `repeat_previous` repeats the collective before this one. If a rank is lost, that may have
+    failed on only some members, which then retry it.
 
     Returns each rank's `batch_size`. Raises the same ConfigurationError on all ranks if they
     disagree, and PeerError if one is missing.
@@ -65,9 +68,13 @@ def wait_initial_sync(
     details = zlib.compress(_encode([batch_size, settings, layout.describe(), not_averaged]))
     tensors = unique_state(model, layout.local).values()
     sources = []  # of all attempts to send the weights
+    is_retry = False
 
     def synchronize() -> dict[int, int]:
-        nonlocal has_checkpoint
+        nonlocal has_checkpoint, is_retry
+        if is_retry and not group.is_joining:
+            repeat_previous()
+        is_retry = True
         batch_sizes = compare_details(group, group.wait_exchange("settings", details, timeout_s))
         # Each attempt checks this, because the others may have begun training after a failed one.
         if group.is_joining:
