@@ -325,7 +325,7 @@ def test_a_run_does_not_start_anew_without_a_rank_that_may_have_had_the_only_che
 def test_a_new_run_with_a_folder_survives_a_rank_that_is_lost_at_the_end_of_attach(
     monkeypatch, tmp_path
 ):
-    lose_rank_before(monkeypatch, 2, "attempt")
+    lose_rank_before(monkeypatch, 2, "lacking")
     with elastic_run(monkeypatch, 3) as run:
         for rank in run.start(0, 0, 0, run=tmp_path)[:2]:
             rank.wait_training()
