@@ -19,7 +19,7 @@ HELP = (
     "Simulate a training run on a cluster, in one process on this machine.\n\n--ranks, --network "
     "and --compute describe the cluster. The simulation trains the real model, and reports its "
     "accuracy and the time that the cluster would need. All ranks share the --workers; "
-    "checkpoints, timeouts, --ema and --compile are ignored."
+    "checkpoints, timeouts and --compile are ignored."
 )
 
 
