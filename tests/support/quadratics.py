@@ -105,8 +105,7 @@ class Run:
         momentum: float = 0.0,
         poison: tuple[int, int] | None = None,
         dtype: torch.dtype = torch.float64,
-        means: Any = None,
-        evaluations: int = 0,
+        on_round: Any = None,
         stop_at_s: float | None = None,
         wire: str = "fp32",
     ):
@@ -143,7 +142,7 @@ class Run:
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
         self.run_states = [
-            SharedRunState(n, n * steps, steps_per_round, evaluations=evaluations, wire=wire)
+            SharedRunState(n, n * steps, steps_per_round, wire=wire)
             for _ in range(1 if text.shares_run_state else n)
         ]
         self.trace: list[tuple[int, str, float, float]] = []
@@ -156,7 +155,7 @@ class Run:
                 network or NetworkModel(n, math.inf),
             ),
             lambda *event: self.trace.append(event),
-            means=means,
+            on_round=on_round,
         )
         if stop_at_s is not None:
             self.cluster.clock.at(stop_at_s, ScheduledCall(_cut_off))

@@ -8,6 +8,7 @@ Read the modules in this order:
     cluster             runs the coroutines and answers their requests
     all_reduce          the values that an all-reduce returns
     batches             the order of the simulated ranks' training batches
+    replica_distance    the model that is evaluated, and how far apart the replicas are
     recipe_run          trains the image recipe in virtual time and writes a run folder
 
 `point_to_point` and `bandwidth_sharing` model messages between pairs of ranks, and `ddp_buckets`

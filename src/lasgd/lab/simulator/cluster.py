@@ -55,8 +55,6 @@ from lasgd.library.core.collectives.algorithm_requests import (
     StepOptimizer,
     WaitNextRound,
 )
-from lasgd.library.core.replica.replica_distance import mean_replica
-from lasgd.library.core.run_state.mean_collector import MeanCollector
 from lasgd.library.core.run_state.run_state import SharedRunState
 from lasgd.library.core.status.rank_counters import StepTimer
 from lasgd.library.core.status.status_header import RankStatusField, header_row
@@ -92,14 +90,14 @@ class SimulatedCluster:
         run_states: Sequence[SharedRunState],
         communication: CommunicationModel,
         record: TimelineCallback | None = None,
-        means: MeanCollector | None = None,
+        on_round: Callable[[], None] | None = None,
     ):
         """Creates a cluster whose virtual time starts at 0.
 
         `run_states` tracks progress and schedule. It has one element for all ranks, or one per rank
         if they never communicate.
 
-        `record` receives the timeline, and `means` the mean of the replicas for evaluation.
+        `record` receives the timeline, and `on_round` is called after each round during training.
         """
         self.clock = EventClock()
         self.ranks = ranks
@@ -113,7 +111,7 @@ class SimulatedCluster:
         self._run_states = run_states
         self._communication = communication
         self._record = record
-        self._means = means
+        self._on_round = on_round
         # Coroutines by rank. A list is empty if the algorithm has no such coroutine.
         self._compute: list[RankCoroutine] = []
         self._communicate: list[RankCoroutine] = []
@@ -377,19 +375,10 @@ class SimulatedCluster:
         request = all_requests[0]
         is_async = joined[0].is_async
         now_s = self.clock.now_s
-        run_state = self._run_states[0]
         mean = self._all_reduce.mean(all_requests, self._header)
         blocks_training = joined[0].is_compute and not request.exact and not is_async
         if request.exact and self.ended_s is not None:
             self.average_s = now_s - self.ended_s
-        collector = None
-        if not request.exact and request.sent.purpose is RoundPurpose.ORDINARY:
-            collector = self._means
-        has_values = mean.values is not None and mean.values.numel() > 0
-        if collector is not None and has_values and not blocks_training:
-            # No replica ever equals a background mean, so it is taken from the round itself.
-            assert mean.values is not None
-            collector.take(request.sent.begin, mean.values, run_state)
         n_bytes = self._all_reduce.wire_bytes(request) + self._header_bytes
         self._all_reduce_bytes_sent += ring_bytes_sent(n_bytes, len(joined))
         for coroutine in joined:
@@ -403,22 +392,10 @@ class SimulatedCluster:
             if blocks_training:
                 coroutine.timer.record_wait(coroutine.joined_s, now_s)
             self._resume(coroutine, mean)
-        if is_async:
-            return  # each rank detects the end of the run when it reads the result
-        self._check_end(joined[0].run_state)
-        if collector is not None and (blocks_training or self._algorithm.uses_p2p):
-            self._collect_from_replicas(collector, run_state)
-
-    def _collect_from_replicas(self, collector: MeanCollector, run_state: SharedRunState) -> None:
-        """Passes the mean of the replicas to `collector`, if it needs one."""
-        if not collector.is_wanted(run_state):
-            return
-        if self._algorithm.uses_p2p:
-            vector = mean_replica([rank.replica for rank in self.ranks])
-        else:
-            # All replicas are equal after a blocking all-reduce.
-            vector = self.ranks[0].replica.parameters()
-        collector.take(0, vector, run_state)
+        if not is_async:  # otherwise each rank detects the end of the run when it reads the result
+            self._check_end(joined[0].run_state)
+        if self._on_round is not None and self.ended_s is None:
+            self._on_round()
 
     def _deliver_async(self, coroutine: RankCoroutine, mean: AllReduceResult) -> None:
         """Resumes a coroutine that is in WaitAllReduce, or stores the result until it asks."""

@@ -14,14 +14,13 @@ from torch import Tensor, nn
 
 from lasgd.lab.simulator.batches import ShardBatches
 from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
+from lasgd.lab.simulator.replica_distance import consensus_distance, shared_model
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig, build_cluster
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.algorithms import registry
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, DivergenceError
 from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.replica.replica_distance import consensus_distance
-from lasgd.library.core.run_state.mean_collector import MeanCollector, MeanSnapshot
 from lasgd.library.core.run_state.run_state import EndReason
 from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.tensors.flat_layout import FlatLayout
@@ -139,11 +138,14 @@ class SimulatedRun:
 
         ranks = settings.world_size
         self._timelines = [Timeline(rank, MAX_TIMELINE_INTERVALS // ranks) for rank in range(ranks)]
-        means = MeanCollector(layout.size, layout.dtype)
-        means.deliver_evaluations(self._save_mean)
+        self._evaluations = 0
         self._replicas = [self._create_replica(rank) for rank in range(ranks)]
         self._cluster, self._run_states = build_cluster(
-            self._simulation, self._replicas, self._trainers, record=self._record, means=means
+            self._simulation,
+            self._replicas,
+            self._trainers,
+            record=self._record,
+            on_round=self._save_mean_if_due,
         )
         if self._simulation.adapts_steps:
             for trainer, replica in zip(self._trainers, self._replicas, strict=True):
@@ -244,17 +246,26 @@ class SimulatedRun:
     def _record(self, rank: int, kind: str, begin_s: float, end_s: float) -> None:
         self._timelines[rank].add(kind, begin_s, end_s)
 
-    def _save_mean(self, mean: MeanSnapshot) -> None:
-        wall_s = mean.at_s - self._first_step_s
+    def _save_mean_if_due(self) -> None:
+        run_state = self._run_states[0]
+        samples = run_state.samples
+        intervals = self._settings.evaluations
+        due = run_state.budget.completed_intervals(samples, run_state.elapsed_s, intervals)
+        if due == self._evaluations:
+            return
+        self._evaluations = due
+
+        wall_s = time.perf_counter() - self._first_step_s
         virtual_s = self._cluster.now_s
-        print_line(f"{mean.samples:,} samples after {virtual_s:,.1f} virtual seconds")
+        print_line(f"{samples:,} samples after {virtual_s:,.1f} virtual seconds")
         consensus = consensus_distance(self._replicas)
+        mean = shared_model(self._replicas)
         # The mean lacks integer buffers, so the state dict takes those of a replica.
-        weights = self._replicas[0].layout.state_dict(self._trainers[0].model, mean.vector)
+        weights = self._replicas[0].layout.state_dict(self._trainers[0].model, mean)
         save_snapshot(
             self._out,
             weights,
-            mean.samples,
+            samples,
             wall_s=wall_s,
             virtual_s=virtual_s,
             consensus=consensus,
@@ -300,7 +311,6 @@ def _configure(
         batch_size=settings.batch_size,
         steps_per_round=settings.steps_per_round,
         fragments=settings.fragments,
-        evaluations=settings.evaluations,
         wire=settings.wire,
         adapts_steps=settings.supports_outer_momentum,
     )

@@ -14,7 +14,7 @@ cluster.run()
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal
@@ -26,7 +26,6 @@ from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
 from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.mean_collector import MeanCollector
 from lasgd.library.core.run_state.run_state import SharedRunState
 
 
@@ -58,7 +57,6 @@ class SimulationConfig:
     batch_size: int = 32
     steps_per_round: float = 1.0
     fragments: int | Literal["auto"] = "auto"
-    evaluations: int = 0
     seconds: float | None = None
     """The training budget in virtual time, as an alternative to `samples`."""
     wire: str = "fp32"
@@ -78,7 +76,7 @@ def build_cluster(
     works: Sequence[SimulatedTrainer],
     *,
     record: TimelineCallback | None = None,
-    means: MeanCollector | None = None,
+    on_round: Callable[[], None] | None = None,
 ) -> tuple[SimulatedCluster, list[SharedRunState]]:
     """Returns a cluster that is ready to run on `replicas`, and its run states.
 
@@ -94,7 +92,6 @@ def build_cluster(
             seconds=simulation.seconds,
             steps_per_round=simulation.steps_per_round,
             fragments=algorithm.fragments(simulation.fragments),
-            evaluations=simulation.evaluations,
             min_fragments=algorithm.min_fragments,
             wire=algorithm.wire(simulation.wire),
             model_size=(simulation.vector.elements, simulation.vector.element_bytes),
@@ -116,4 +113,5 @@ def build_cluster(
 
     buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
     communication = CommunicationModel(all_reduce_s, network, buckets)
-    return SimulatedCluster(algorithm, ranks, run_states, communication, record, means), run_states
+    cluster = SimulatedCluster(algorithm, ranks, run_states, communication, record, on_round)
+    return cluster, run_states

@@ -84,10 +84,7 @@ class Averaging:
 
     @property
     def progress(self) -> float:
-        """The fraction of the budget that all ranks had used at the latest round, from 0 to 1.
-
-        While a round is held up for long, it also advances with this rank's own steps.
-        """
+        """The fraction of the budget that all ranks had used at the latest round, from 0 to 1."""
         return self.runtime.loop_state.progress
 
     @property
@@ -175,8 +172,8 @@ class Averaging:
     def mean_weights(self) -> dict[str, Tensor]:
         """Returns a state dict with a copy of the latest mean of all replicas.
 
-        Tensors that are not averaged are this rank's. The first call may wait until
-        the whole model has been averaged.
+        Tensors that are not averaged are this rank's. The first call may wait until the whole
+        model has been averaged. The baselines keep no mean, and return this rank's own weights.
         """
         return self.runtime.mean.weights()
 

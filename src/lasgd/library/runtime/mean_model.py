@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import time
+import warnings
 from collections.abc import Mapping
 
 import torch
@@ -11,7 +12,9 @@ from torch import Tensor, nn
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.run_state.run_state import EndReason
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 from lasgd.library.core.tensors.flat_layout import memory_key
+from lasgd.library.core.update_rule.latest_mean import LatestMean
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.library.runtime.nodes.role import Role
 from lasgd.library.runtime.run_ending import RunEnding
@@ -29,6 +32,7 @@ class MeanModelProvider:
         self._role = role
         self._model = role.module
         self._sync = workers.sync
+        self._poll = workers.poll
         self._communicator = workers.communicator
         self._write_monitor = workers.write_monitor
         self._replica = workers.context.replica
@@ -108,56 +112,44 @@ class MeanModelProvider:
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None if the local model is to be used instead."""
         context = self._context
-        communicator = self._communicator
-        algorithm = context.algorithm
         if self._wait_if_finished():
             return None
         # Before the first step all replicas are equal, and a follower gets its leader's mean.
-        if not communicator.has_begun or not context.is_member:
+        if not self._communicator.has_begun or not context.is_member:
             return None
-        if algorithm.uses_p2p or not algorithm.shares_run_state:
-            raise ConfigurationError(
-                f"{algorithm.name} has no mean of all replicas during training; evaluate this "
-                "rank's model"
-            )
+        latest = self._replica.latest_mean
+        if latest is None:
+            if not context.algorithm.averages_gradients:  # otherwise all replicas are equal
+                warnings.warn(
+                    f"{context.algorithm.name} keeps no mean of all replicas, so this rank's own "
+                    "weights take its place until the run has finished",
+                    stacklevel=5,
+                )
+            return None
 
-        def is_over() -> bool:
-            self._replica.reader.serve()
-            return communicator.ended.is_set()
-
-        # If the algorithm averages within a step, no mean can arrive while this thread waits.
-        timeout_s = 0 if algorithm.communicate is None else context.timeout_s
         begin_s = time.perf_counter()
-        vector = context.means.wait_vector(timeout_s, is_over)
+        self._wait_first_cycle(latest)
         context.counters.add_wait(time.perf_counter() - begin_s)
-        if vector is not None and vector.is_cpu:
+        vector = latest.values
+        if vector.is_cpu:
             return vector
-        if vector is not None:  # which only the communicator's stream may read
-            return self._replica.store.wait_mean_on_host(vector)
+        # On a GPU, only the communicator's stream may read it.
+        return self._replica.store.wait_mean_on_host(vector)
 
-        # The run may have failed or finished during the wait.
-        context.lifecycle.raise_failure()
-        if self._wait_if_finished():
-            return None
-        raise self._missing_mean_error()
-
-    def _missing_mean_error(self) -> Exception:
+    def _wait_first_cycle(self, latest: LatestMean) -> None:
+        """Waits until every fragment has a mean, or the rounds have ended. Raises PeerError."""
         context = self._context
-        where = context.lifecycle.where
-        advice = "Evaluate this rank's model instead"
-        if self._communicator.ended.is_set():
-            return ConfigurationError(
-                f"{where}: the run has ended early, and no mean was kept. {advice}"
-            )
-        if context.algorithm.communicate is None:
-            return ConfigurationError(
-                f"{where}: {context.algorithm.name} averages only inside optimizer.step(), so no "
-                f"mean is available yet. {advice}, or loop over averaging.epochs"
-            )
-        return PeerError(
-            f"{where}: no fragment of a mean has arrived for {context.timeout_s:g} s. Rounds begin "
-            "when every rank has its first gradient"
-        )
+        idle_timer = NoProgressTimeout(context.timeout_s, self._run_state.round)
+        while latest.view() is None:
+            has_ended = self._communicator.ended.wait(POLL_INTERVAL_S)
+            self._poll()
+            if has_ended:
+                return
+            if idle_timer.has_expired(self._run_state.round):
+                raise PeerError(
+                    f"{context.lifecycle.where}: no fragment of a mean has arrived for "
+                    f"{context.timeout_s:g} s. Rounds begin when every rank has its first gradient"
+                )
 
 
 @torch.no_grad()

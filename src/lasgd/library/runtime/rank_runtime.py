@@ -224,9 +224,6 @@ class RankRuntime:
 
     def epochs(self, n: int) -> Iterator[int]:
         """Implements `Averaging.epochs`."""
-        # These algorithms have the mean only within a step, so it must be kept for evaluation.
-        if self.algorithm.communicate is None:
-            self.context.means.keep()
         # A resumed run may repeat the end of an epoch before its first step, and must keep what
         # that writes. A joining rank repeats the ends of epochs that the others have completed.
         if not self.has_joined:

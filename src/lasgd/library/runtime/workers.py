@@ -17,7 +17,6 @@ from lasgd.library.core.replica.replica_hooks import ReplicaHooks, TensorTest
 from lasgd.library.core.run_state.run_state import SharedRunState
 from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.status.replica_health import WARM_UP_STEPS
-from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.core.tensors.fragment_views import FragmentViews
 from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
@@ -151,7 +150,7 @@ class RankWorkers:
             context.run_state,
             plan.config.start_timeout_s,
             on_members=self._set_members,
-            on_layout=self._set_layout,
+            on_layout=self.averager.follow_replica,
             find_unfrozen=self.trained_parameters.find,
         )
         self.rounds = RoundExecutor(context, self.averager, membership)
@@ -306,10 +305,6 @@ class RankWorkers:
             )
         for optimizer in self.optimizers:
             clear_state(optimizer)
-
-    def _set_layout(self, layout: FlatLayout) -> None:
-        self.averager.follow_replica()
-        self.context.means.set_layout(layout)
 
     def _add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
         if self._drift_correction is not None:

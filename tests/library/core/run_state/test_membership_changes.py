@@ -77,7 +77,6 @@ def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
             fragments="auto",
             min_fragments=4,
             wire="auto",
-            evaluations=5,
         )
 
     members, newcomer = [new(), new()], new()

@@ -74,9 +74,9 @@ def test_a_first_step_that_has_compiled_the_model_does_not_put_off_the_next_roun
     assert ranks[0].pause_s == 0.1
 
 
-def test_rounds_far_apart_come_sooner_where_a_milestone_or_the_end_is_near():
-    ranks = run_states(2, samples=1000, steps_per_round=1e6, evaluations=4)
-    # 15 samples a second, the next mark at 250
+def test_rounds_far_apart_come_sooner_where_the_end_is_near():
+    ranks = run_states(2, samples=250, steps_per_round=1e6)
+    # 15 samples a second
     agree(ranks, [counters(100, step_s=0.1), counters(50, step_s=0.2)])
     assert ranks[0].pause_s == pytest.approx(100 / 15)
     agree(ranks, [counters(125, step_s=0.1), counters(124, step_s=0.2)])  # one sample short
@@ -106,34 +106,18 @@ def test_ranks_that_do_not_know_their_step_time_yet_do_not_count():
 
 @given(
     st.lists(st.lists(st.integers(0, 40), min_size=3, max_size=3), min_size=1, max_size=20),
-    st.integers(0, 4),
 )
-def test_all_ranks_see_every_milestone_and_the_end_in_the_same_round(rounds, marks):
-    ranks = run_states(3, samples=100, evaluations=marks)
+def test_all_ranks_see_the_end_in_the_same_round(rounds):
+    ranks = run_states(3, samples=100)
     tallies = [counters(), counters(), counters()]
     for steps in rounds:
         for one, more in zip(tallies, steps, strict=True):
             one.samples += more
         agree(ranks, tallies)
-        assert len({(p.end, p.evaluation, p.samples, p.round, p.progress) for p in ranks}) == 1
+        assert len({(p.end, p.samples, p.round, p.progress) for p in ranks}) == 1
         total = sum(t.samples for t in tallies)
         assert (ranks[0].end is EndReason.SAMPLES) == (total >= 100)
         assert ranks[0].progress == min(1.0, total / 100)
-
-
-def test_milestones_divide_the_budget_and_the_last_is_the_end_itself():
-    (run_state,) = run_states(1, samples=100, evaluations=4)
-    seen = []
-    for samples in (0, 24, 25, 49, 50, 75, 99, 100):
-        agree([run_state], [counters(samples)])
-        seen.append(run_state.evaluation)
-    assert seen == [0, 0, 1, 1, 2, 3, 3, 3]
-
-
-def test_without_milestones_none_is_ever_reached():
-    (run_state,) = run_states(1, samples=10)
-    agree([run_state], [counters(10)])
-    assert (run_state.evaluation, run_state.end) == (0, EndReason.SAMPLES)
 
 
 def test_one_rank_that_asks_to_stop_ends_all():
@@ -403,12 +387,12 @@ def spent(elapsed_s: list[float], samples: int = 10) -> AllReduceResult:
 
 
 def test_a_budget_in_seconds_is_used_up_by_the_rank_that_has_come_furthest():
-    run_state = SharedRunState(2, samples=None, seconds=8.0, evaluations=4)
+    run_state = SharedRunState(2, samples=None, seconds=8.0)
     run_state.agree(spent([2.0, 1.0]))
-    assert (run_state.progress, run_state.evaluation, run_state.end) == (0.25, 1, None)
+    assert (run_state.progress, run_state.end) == (0.25, None)
     assert run_state.expected_samples == 80  # 20 in a quarter of the time
     run_state.agree(spent([7.0, 7.5]))
-    assert (run_state.evaluation, run_state.end) == (3, None)
+    assert run_state.end is None
     run_state.agree(spent([7.9, 8.0]))
     assert run_state.progress == 1.0
     assert run_state.end is EndReason.SAMPLES

@@ -300,6 +300,7 @@ def test_the_run_goes_on_after_an_evaluation_in_inference_mode():
     assert torch.equal(vector(averaging.mean_model()), vector(model))
 
 
+@pytest.mark.filterwarnings("ignore:local_sgd keeps no mean")
 @pytest.mark.parametrize("algorithm", ["local_sgd", "sync_sgd"])
 def test_algorithms_that_wait_in_their_steps_have_a_mean_after_every_epoch(algorithm):
     models, optimizers, averagings = attached(2, algorithm=algorithm)
@@ -318,11 +319,3 @@ def test_algorithms_that_wait_in_their_steps_have_a_mean_after_every_epoch(algor
 
     first, second = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
     assert len(first) == 3 and all(map(torch.equal, first, second))
-
-
-def test_a_mean_that_only_a_local_step_can_bring_is_not_waited_for():
-    _, _, [averaging] = attached(1, algorithm="local_sgd")
-    averaging.runtime.workers.communicator.begin()
-    with pytest.raises(ConfigurationError, match="local_sgd averages only inside optimizer"):
-        averaging.mean_weights()
-    averaging.close()

@@ -97,7 +97,6 @@ def test_ranks_see_the_same_progress_in_each_step_as_with_the_text_alone():
                     (
                         run_state.samples,
                         run_state.round,
-                        run_state.evaluation,
                         run_state.end,
                     )
                 )

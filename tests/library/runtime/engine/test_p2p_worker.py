@@ -165,15 +165,13 @@ def test_waiting_for_a_message_is_counted(algorithm):
 def test_gossip_has_no_mean_before_the_end_and_says_so():
     def loop(r, model, averaging, optimizer):
         train_step(model, optimizer, seed=r)
-        with pytest.raises(
-            ConfigurationError, match="ad_psgd has no mean of all replicas during training"
-        ):
-            averaging.mean_weights()
+        assert torch.equal(averaging.mean_weights()["0.weight"], model[0].weight)
         until_finished(r, model, averaging, optimizer)
         averaging.runtime.wait_end()
         assert torch.equal(averaging.mean_weights()["0.weight"], model[0].weight)
 
-    raise_any(run_attached(2, "ad_psgd", loop))
+    with pytest.warns(UserWarning, match="ad_psgd keeps no mean of all replicas"):
+        raise_any(run_attached(2, "ad_psgd", loop))
 
 
 def test_settings_of_another_algorithm_are_refused():

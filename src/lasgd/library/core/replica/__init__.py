@@ -6,5 +6,5 @@ Start with replica.py. The other modules are its parts:
     writes      write_detector, external_writes
     faults      replica_recovery
     the end     final_average
-    others      replica_hooks, flat_gradients, replica_distance
+    others      replica_hooks, flat_gradients
 """

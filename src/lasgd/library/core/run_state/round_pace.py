@@ -28,19 +28,19 @@ class RoundPace:
         self.pause_s = 0.0
         """The minimum pause in seconds between the end of the latest round and the next round."""
 
-    def update(self, step_s: float, round_s: float, milestone_s: float, may_pause: bool) -> None:
+    def update(self, step_s: float, round_s: float, remaining_s: float, may_pause: bool) -> None:
         """Sets the interval and the pause after a round.
 
         Args:
             step_s: The seconds of a typical local step, or 0 if no rank knows them.
             round_s: The seconds that a round takes, which count towards the interval.
-            milestone_s: The seconds until the next evaluation, or the end.
+            remaining_s: The seconds until the budget is used.
             may_pause: If False, the next round starts at once.
         """
         if step_s:
             self.step_s = step_s
-            # Milestones are only noticed in a round, so one is due by then.
-            longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, milestone_s))
+            # The end is only noticed in a round, so one is due by then.
+            longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, remaining_s))
             self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
             pause_s = max(0.0, self.round_interval_s - round_s)
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from lasgd.library.common.errors import ConfigurationError
@@ -28,17 +29,26 @@ class RunBudget:
         """Whether only the program knows when the run ends."""
         return self.samples == UNLIMITED_SAMPLES
 
-    def used(self, samples: int, elapsed_s: float, intervals: int = 1) -> float:
-        """Returns the used budget, measured in units of 1 / `intervals` of the whole budget."""
+    def used(self, samples: int, elapsed_s: float) -> float:
+        """Returns the fraction of the budget that has been used, which may exceed 1."""
         if self.samples is not None:
-            return samples * intervals / self.samples
+            return samples / self.samples
         assert self.seconds is not None
-        return elapsed_s * intervals / self.seconds
+        return elapsed_s / self.seconds
+
+    def remaining_s(self, samples: int, elapsed_s: float, samples_per_s: float) -> float:
+        """Returns the expected seconds until the budget is used."""
+        if self.seconds is not None:
+            return self.seconds - elapsed_s
+        assert self.samples is not None
+        if not samples_per_s:
+            return math.inf
+        return (self.samples - samples) / samples_per_s
 
     def completed_intervals(self, samples: int, elapsed_s: float, intervals: int) -> int:
         """Returns how many of the budget's equal `intervals` are complete, except the last one."""
         if self.samples is not None:
             completed = samples * intervals // self.samples
         else:
-            completed = int(self.used(samples, elapsed_s, intervals))
+            completed = int(intervals * self.used(samples, elapsed_s))
         return min(max(intervals - 1, 0), completed)

@@ -18,7 +18,6 @@ progress, and leaves each decision to one of its parts:
     round_format   its codec, and which ranks reduce it                round_format.py
     scales         which parameters are rescaled for compression       update_scales.py
     writes         what follows from writes to the weights             write_plan.py
-    milestones     when an evaluation is due                           milestones.py
     end_plan       when and why the run ends, and its final average    end_plan.py
 
 Ranks may have different systems and versions of Python. Decisions therefore use only operations
@@ -42,7 +41,6 @@ from lasgd.library.core.collectives.algorithm_requests import AllReduceResult, F
 from lasgd.library.core.collectives.codecs import Codec
 from lasgd.library.core.collectives.communication_controller import CommunicationController
 from lasgd.library.core.run_state.end_plan import EndPlan, EndReason
-from lasgd.library.core.run_state.milestones import Milestones
 from lasgd.library.core.run_state.round_format import RoundFormat
 from lasgd.library.core.run_state.round_pace import RoundPace
 from lasgd.library.core.run_state.run_budget import RunBudget
@@ -64,7 +62,6 @@ from lasgd.library.core.weighting.speed_weighting import LocalScaling, SpeedWeig
 __all__ = ["PARTS", "EndReason", "SharedRunState"]
 
 PARTS = (
-    "milestones",
     "pace",
     "round_format",
     "membership",
@@ -97,7 +94,6 @@ class SharedRunState:
         samples: int | None,
         steps_per_round: float = 1.0,
         fragments: int | Literal["auto"] = 1,
-        evaluations: int = 0,
         seconds: float | None = None,
         min_fragments: int = 1,
         wire: str = "fp32",
@@ -116,8 +112,6 @@ class SharedRunState:
             samples: The budget in samples, summed over all ranks. Give either this or `seconds`.
             steps_per_round: The target number of local steps between the starts of two rounds.
             fragments: The number of fragments, or "auto" to adapt it to the link.
-            evaluations: The number of equal intervals of the budget. An evaluation becomes due at
-                the end of each but the last.
             seconds: The budget in seconds.
             min_fragments: The fewest fragments that "auto" chooses for dense rounds.
             wire: The name of the wire format, or "auto" to adapt it to the link.
@@ -156,7 +150,6 @@ class SharedRunState:
         )
         self.scales = AgreedScales()
         self.writes = WritePlan()
-        self.milestones = Milestones(self.budget, evaluations)
         self.end_plan = EndPlan()
         self._last_outcome: AllReduceResult | None = None
 
@@ -184,7 +177,6 @@ class SharedRunState:
         self.membership.update_health(table, self.round)
 
         # Then decide what follows from that.
-        self.milestones.update(self.samples, self.elapsed_s)
         self._plan_writes_and_scales(table)
         self._plan_end(table)
         self.membership.plan_changes(table, has_ended=self.end is not None)
@@ -227,9 +219,9 @@ class SharedRunState:
         is_urgent = is_leaving and not is_requested(table, RankRequestFlags.NO_UPDATE)
 
         samples_per_s = status_table.samples_per_s(table)
-        milestone_s = self.milestones.seconds_to_next(self.samples, self.elapsed_s, samples_per_s)
+        remaining_s = self.budget.remaining_s(self.samples, self.elapsed_s, samples_per_s)
         may_pause = not (is_measuring or is_urgent)
-        self.pace.update(step_s, status_table.previous_round_s(table), milestone_s, may_pause)
+        self.pace.update(step_s, status_table.previous_round_s(table), remaining_s, may_pause)
 
     def _plan_writes_and_scales(self, table: np.ndarray) -> None:
         membership = self.membership
@@ -309,11 +301,6 @@ class SharedRunState:
         return round(self.samples / self.progress)
 
     @property
-    def evaluation(self) -> int:
-        """The number of the newest evaluation that is due; 0 before the first."""
-        return self.milestones.evaluation
-
-    @property
     def end(self) -> EndReason | None:
         """Why the run has ended, or None while it continues."""
         return self.end_plan.reason
@@ -329,7 +316,6 @@ class SharedRunState:
             return
         self.samples = self.resumed_samples + counters.samples * self.world_size
         self.elapsed_s = counters.elapsed_s
-        self.milestones.update(self.samples, self.elapsed_s)
         self.end_plan.decide_locally(counters, self.progress >= 1)
 
     def end_now(self, reason: EndReason) -> None:

@@ -26,7 +26,6 @@ class RunStateDict(TypedDict):
     round: Count
     elapsed_s: Seconds
     step_s: Amount
-    evaluation: Count
     samples: _SampleCount
     resumed_samples: Count
     is_local: bool

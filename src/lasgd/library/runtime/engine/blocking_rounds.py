@@ -11,7 +11,6 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
 
 from lasgd.library.common.errors import InternalError, PeerError
 from lasgd.library.core.collectives.algorithm_requests import (
@@ -29,13 +28,6 @@ POLL_INTERVAL_S = 1.0
 """How often a thread that waits on a queue checks whether the other thread or a peer has failed."""
 
 
-class SubmittedRound(NamedTuple):
-    """An all-reduce that the training thread has requested."""
-
-    request: AllReduceMean
-    collects_mean: bool
-
-
 class BlockingRounds(RuntimeComponent):
     """The queues of requests and results between the training thread and the communicator."""
 
@@ -49,10 +41,8 @@ class BlockingRounds(RuntimeComponent):
         self._communicator_ended = communicator_ended
         self._check_peers: Callable[[], None] | None = None
         # None marks the end of the requests.
-        self._requests: queue.SimpleQueue[SubmittedRound | None] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[AllReduceMean | None] = queue.SimpleQueue()
         self._results: queue.SimpleQueue[AllReduceResult | FailedResponse] = queue.SimpleQueue()
-        # Whether the model will equal the mean of all ranks when the next local step begins.
-        self._model_holds_mean = False
 
     # The training thread
 
@@ -67,8 +57,7 @@ class BlockingRounds(RuntimeComponent):
         """Returns the handlers for the all-reduce requests of a blocking algorithm."""
         return {
             AllReduceMean: self.wait_mean,
-            # Here the model moves on during the round, so the round has to collect the mean.
-            StartAllReduce: lambda start: self.submit(start.request, collects_mean=True),
+            StartAllReduce: lambda start: self.submit(start.request),
             WaitAllReduce: lambda request: self.wait_result(),
         }
 
@@ -77,15 +66,9 @@ class BlockingRounds(RuntimeComponent):
         self.submit(request)
         return self.wait_result()
 
-    def submit(self, request: AllReduceMean, collects_mean: bool = False) -> None:
-        """Queues an all-reduce. Only one may be pending.
-
-        With `collects_mean`, the round collects its mean for evaluation. Otherwise that is read
-        from the model afterwards, in `gradient_requested`.
-        """
-        if not collects_mean:
-            self._model_holds_mean = not request.exact  # the final average is applied separately
-        self._requests.put(SubmittedRound(request, collects_mean))
+    def submit(self, request: AllReduceMean) -> None:
+        """Queues an all-reduce. Only one may be pending."""
+        self._requests.put(request)
 
     def wait_result(self) -> AllReduceResult | FailedResponse:
         """Waits for the result of the submitted all-reduce.
@@ -113,17 +96,6 @@ class BlockingRounds(RuntimeComponent):
             self._context.step_timer.record_wait(begin_s, time.perf_counter())
         return result
 
-    def gradient_requested(self) -> None:
-        """Copies the model for evaluation, before the next local step moves it off the mean."""
-        if not self._model_holds_mean:
-            return
-        self._model_holds_mean = False
-        means = self._context.means
-        if means.is_wanted(self._run_state):
-            # The result of the all-reduce would not do, because it may be a mean of gradients.
-            whole_model = self._context.replica.parameters()
-            means.take(begin=0, values=whole_model, run_state=self._run_state)
-
     def finish(self) -> None:
         """Signals that the training thread will submit no more requests."""
         self._requests.put(None)
@@ -134,7 +106,7 @@ class BlockingRounds(RuntimeComponent):
 
     # The communicator
 
-    def wait_requests(self) -> Iterator[SubmittedRound]:
+    def wait_requests(self) -> Iterator[AllReduceMean]:
         """Yields each submitted all-reduce, until `finish` is called. Pass each one to `answer`."""
         while True:
             submitted = self._wait_submitted()
@@ -142,13 +114,13 @@ class BlockingRounds(RuntimeComponent):
                 return
             yield submitted
 
-    def answer(self, submitted: SubmittedRound) -> None:
+    def answer(self, submitted: AllReduceMean) -> None:
         """Runs a submitted all-reduce, and passes its result to the training thread."""
         # Even after a failure every request gets a result, because the training thread waits.
-        result = self._rounds.wait_mean(submitted.request, submitted.collects_mean)
+        result = self._rounds.wait_mean(submitted)
         self._results.put(result)
 
-    def _wait_submitted(self) -> SubmittedRound | None:
+    def _wait_submitted(self) -> AllReduceMean | None:
         while True:
             try:
                 return self._requests.get(timeout=POLL_INTERVAL_S)

@@ -116,7 +116,7 @@ class Communicator(BackgroundComponent):
         if isinstance(request, WaitNextRound):
             return self._wait_between_rounds(request.not_before_s)
         if isinstance(request, AllReduceMean):
-            return self._rounds.wait_mean(request, collects_mean=True)
+            return self._rounds.wait_mean(request)
         if isinstance(request, WaitLastStep):
             return self._wait_last_step()
         raise InternalError(

@@ -42,13 +42,11 @@ class GuardedRounds(RoundExecutor):
         self._sustained = SustainedLimit(has_momentum=bool(context.algorithm.outer_momentum))
         self._steps = 0  # of the main program, at the previous round
 
-    def wait_mean(
-        self, request: AllReduceMean, collects_mean: bool
-    ) -> AllReduceResult | FailedResponse:
+    def wait_mean(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
         """Runs one round. On rank 0, it fails with BadUpdateError if the mean is implausible."""
         sent = request.sent
         if sent.purpose is not RoundPurpose.ORDINARY or not sent.weight or not sent.values.numel():
-            return super().wait_mean(request, collects_mean)
+            return super().wait_mean(request)
         context = self._context
         replica = context.replica
         assert replica.latest_mean is not None
@@ -64,7 +62,7 @@ class GuardedRounds(RoundExecutor):
             self._update_size = sum(own)
             own_sample = _sample_update(sent.values, previous[0])
 
-            outcome = super().wait_mean(request, collects_mean)
+            outcome = super().wait_mean(request)
             if context.group.rank or isinstance(outcome, FailedResponse) or outcome.values is None:
                 return outcome
             updates = map(_distance, outcome.values.split(sizes), previous)

@@ -9,7 +9,6 @@ from lasgd.library.algorithms.registry import Algorithm
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.mean_collector import MeanCollector
 from lasgd.library.core.run_state.run_state import SharedRunState
 from lasgd.library.core.status.rank_counters import IntervalCallback, StepTimer
 from lasgd.library.runtime.data.shared_data import SharedData
@@ -39,11 +38,9 @@ class RankContext:
     """False if this rank takes no part in rounds, because the leader of its node does."""
 
     def __post_init__(self) -> None:
-        layout = self.replica.layout
         self.counters = self.replica.counters
         self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
         self.step_timer = StepTimer(self.counters, self.record_interval)
-        self.means = MeanCollector(layout.size, layout.dtype, self.replica.latest_mean)
         self.peer_stats = RankStatusHistory(self.run_state.members, self.group.rank, self.warn)
         self.interval_callbacks: list[IntervalCallback] = []
 

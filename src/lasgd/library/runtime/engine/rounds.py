@@ -7,7 +7,6 @@ in it, the `RoundExecutor` adds the status header and the timeout, and the `Aver
 from __future__ import annotations
 
 import time
-from functools import partial
 
 from torch import Tensor
 
@@ -51,20 +50,14 @@ class RoundExecutor:
         self._due_s = previous_end_s + delay_s
         return self._due_s
 
-    def wait_mean(
-        self, request: AllReduceMean, collects_mean: bool
-    ) -> AllReduceResult | FailedResponse:
-        """Runs one round and returns its result.
-
-        With `collects_mean`, the mean is also collected for evaluation.
-        """
+    def wait_mean(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
+        """Runs one round and returns its result."""
         lifecycle = self._context.lifecycle
         if lifecycle.failure is not None:
             return FailedResponse(lifecycle.failure)
-        run_round = partial(self._run_round, collects_mean=collects_mean)
         try:
             with self._fences.side_stream():
-                return self._membership.wait_mean(request, run_round)
+                return self._membership.wait_mean(request, self._run_round)
         except PeerError as error:  # the manager raises only what the run cannot survive
             lifecycle.fail_by_peer(error)
             return FailedResponse(error)
@@ -72,9 +65,9 @@ class RoundExecutor:
     def wait_final_confirmed(self) -> None:
         """Waits until all members have the final average, if the run ends with one."""
         if self._context.run_state.has_final_average:
-            self._membership.wait_final_confirmed(partial(self._run_round, collects_mean=False))
+            self._membership.wait_final_confirmed(self._run_round)
 
-    def _run_round(self, request: AllReduceMean, collects_mean: bool) -> AllReduceResult:
+    def _run_round(self, request: AllReduceMean) -> AllReduceResult:
         """Runs one all-reduce with the current members. Raises PeerError."""
         context = self._context
         sent = request.sent
@@ -96,8 +89,6 @@ class RoundExecutor:
         context.peer_stats.update(header)
         if sent.values.numel():  # otherwise only the header was sent
             context.record_interval("round", begin_s, arrived_s)
-            if collects_mean:
-                self._collect_mean(request, mean)
         self._remember_duration(sent, mean, begin_s, arrived_s)
         return mean
 
@@ -117,11 +108,6 @@ class RoundExecutor:
         report = RoundReport(self._update_size, sampler_report)
         row = full_row(counters, sent.weight, health, self._round_s, self._round_fragments, report)
         return own_header(context.run_state.members, context.group.rank, row)
-
-    def _collect_mean(self, request: AllReduceMean, mean: AllReduceResult) -> None:
-        is_ordinary = request.sent.purpose is RoundPurpose.ORDINARY and not request.exact
-        if is_ordinary and mean.values is not None:
-            self._context.means.take(request.sent.begin, mean.values, self._context.run_state)
 
     def _remember_duration(
         self, sent: AllReduceInput, mean: AllReduceResult, begin_s: float, arrived_s: float

@@ -146,10 +146,6 @@ class StepDriver:
             request = _NoRequest.RETURNED
             for component in self._components:
                 component.finish()
-
-        if isinstance(request, ComputeGradient):
-            for component in self._components:
-                component.gradient_requested()
         self._request = request
 
     def close(self) -> None:

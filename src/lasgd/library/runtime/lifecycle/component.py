@@ -20,7 +20,7 @@ class RuntimeComponent:
 
     The training thread calls its hooks, which do nothing by default, in this order:
 
-        start, (begin, gradient_done, gradient_requested, step_done) in each step, finish,
+        start, (begin, gradient_done, step_done) in each step, finish,
         wait_finalized, close, wait_closed
 
     After an error, it continues with `close`.
@@ -44,12 +44,6 @@ class RuntimeComponent:
 
     def gradient_done(self) -> None:
         """Called after each backward pass, just before the optimizer step."""
-
-    def gradient_requested(self) -> None:
-        """Called when the algorithm has completed a local step, and asks for the next gradient.
-
-        Unlike `step_done`, it is also called while a baseline runs on after the loop has ended.
-        """
 
     def step_done(self) -> None:
         """Called after each optimizer step, once the algorithm has applied its corrections."""

@@ -54,7 +54,6 @@ from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
 from lasgd.library.core.run_state.run_state_schema import RunStateDict, check_run_state
 from lasgd.library.core.status.rank_counters import RankRequestFlags
 from lasgd.library.core.status.replica_health import Health
-from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.runtime.membership.departure import Departure
 from lasgd.library.runtime.membership.final_rounds import FinalRounds, RoundFunction
 
@@ -89,7 +88,7 @@ class MembershipManager:
         timeout_s: float,
         *,
         on_members: Callable[[Sequence[int]], None] = lambda members: None,
-        on_layout: Callable[[FlatLayout], None] = lambda layout: None,
+        on_layout: Callable[[], None] = lambda: None,
         find_unfrozen: Callable[[], list[str]] = list,
     ):
         """Creates the manager of one rank.
@@ -100,7 +99,7 @@ class MembershipManager:
             run_state: The progress and schedule that all ranks share.
             timeout_s: The timeout for agreeing on unfrozen parameters.
             on_members: Called with the new members after each change, before the next round.
-            on_layout: Called with the new layout after the averaged parameters have changed.
+            on_layout: Called after the averaged parameters have changed.
             find_unfrozen: Returns the parameters that this rank wants to add to the layout.
         """
         self._group = group
@@ -351,7 +350,7 @@ class MembershipManager:
         if added != self._replica.layout.added:
             self._replica.cycle.extend(added)
             self._departure.restart()
-            self._on_layout(self._replica.layout)
+            self._on_layout()
 
     # The end of the run
 

@@ -10,6 +10,15 @@ import torch
 from torch import Tensor
 
 
+def shared_model(replicas: Sequence[Any]) -> Tensor:
+    """Returns the vector to evaluate, (D,). It is valid until the simulation continues."""
+    latest = replicas[0].latest_mean
+    # The mean of the replicas would also hold progress that compression has not sent yet.
+    if latest is not None and latest.view() is not None:
+        return latest.values
+    return mean_replica(replicas)
+
+
 def mean_replica(replicas: Sequence[Any]) -> Tensor:
     """Returns the mean parameter vector of the replicas that are free of NaN and Inf.
 
