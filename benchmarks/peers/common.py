@@ -274,10 +274,11 @@ class PeerRun:
             return None
         begin_s, by_evaluation = _read_replicas(self.out, self.world_size)
         final = by_evaluation.pop(self.settings.evaluations)
-        for group_snapshots in by_evaluation.values():
+        for number, group_snapshots in by_evaluation.items():
             wall_s = max(r.at_s for r in group_snapshots) - begin_s
             weights = self.layout.state_dict(self.model, average_snapshots(group_snapshots))
-            save_snapshot(self.out, weights, sum(r.samples for r in group_snapshots), wall_s=wall_s)
+            samples = sum(r.samples for r in group_snapshots)
+            save_snapshot(self.out, weights, number, samples, wall_s=wall_s)
         self.model.load_state_dict(self.layout.state_dict(self.model, average_snapshots(final)))
         end_s = max(replica.at_s for replica in final)
         record = build_record(

@@ -5,12 +5,13 @@ from __future__ import annotations
 import shutil
 
 import pytest
+import torch
 from pictures import make_dataset
 
 import lasgd
 from lasgd.library.run_folder.lock import prepare_run_folder
 from lasgd.library.run_folder.records import read_lines, read_run
-from lasgd.recipe import local_step, rank
+from lasgd.recipe import evaluation, local_step, rank
 from lasgd.recipe.settings import TrainSettings
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -34,6 +35,27 @@ def test_the_learning_curve_has_a_point_for_each_part_of_the_budget(tmp_path, al
     assert [line["samples"] for line in lines] == [40, 80, 120, 160]
     assert lines[-1]["top1"] == read_run(tmp_path).final.top1
     assert not (tmp_path / "snapshots").exists() and not (tmp_path / "checkpoints").exists()
+
+
+def test_a_point_of_the_learning_curve_evaluates_the_mean_of_all_saved_replicas(
+    tmp_path, monkeypatch
+):
+    assert run(tmp_path, evaluations=0, checkpoints=0, samples=8) == 0
+    final = read_run(tmp_path).final
+    evaluated = []
+
+    def evaluate(model, *_):
+        evaluated.append(model.weight.item())
+        return final, []
+
+    monkeypatch.setattr(evaluation, "evaluate", evaluate)
+    # The straggler, rank 2, saves its first snapshot late.
+    snapshots = [(1, 10, 0, 1.0), (1, 10, 1, 3.0), (1, 14, 2, 8.0), (2, 20, 0, 5.0)]
+    for number, samples, saving_rank, value in snapshots:
+        weights = {"weight": torch.tensor([[value]])}
+        evaluation.save_snapshot(tmp_path, weights, number, samples, saving_rank, wall_s=1.0)
+    evaluation.evaluate_run(tmp_path, torch.nn.Linear(1, 1, bias=False), None, 0, wall_s=2.0)
+    assert evaluated[1:] == [4.0, 5.0]
 
 
 def test_a_run_resumes_only_with_the_same_images(tmp_path, monkeypatch):

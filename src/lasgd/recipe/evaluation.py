@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import safetensors.torch
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
@@ -24,7 +25,6 @@ from lasgd.library.run_folder.records import (
     write_json_atomically,
 )
 from lasgd.library.system.cpu_cores import usable_cores
-from lasgd.recipe.classifier import load_weights
 from lasgd.recipe.data.batches import validation_loader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
 from lasgd.recipe.data.images import format_names
@@ -69,10 +69,16 @@ def _add_batch_metrics(total: dict[str, float], logits: Tensor, labels: Tensor) 
     total["loss"] += float(functional.cross_entropy(logits, labels, reduction="sum"))
 
 
-def save_snapshot(out: Path, weights: Mapping[str, Any], samples: int, **point: Any) -> None:
-    """Saves a state dict for `evaluate_run`, with further fields for its line in metrics.jsonl."""
+def save_snapshot(
+    out: Path, weights: Mapping[str, Any], number: int, samples: int, rank: int = 0, **point: Any
+) -> None:
+    """Saves a state dict for point `number` of the learning curve.
+
+    If several ranks do so, the mean of their weights is evaluated. `point` has further fields for
+    the line in metrics.jsonl.
+    """
     folder = out / SNAPSHOTS
-    name = f"{samples:015d}"  # with leading zeros, the names sort like the numbers
+    name = f"{samples:015d}-{number}-{rank}"  # with leading zeros, the names sort by their samples
     try:
         folder.mkdir(exist_ok=True)
         save_model(folder, weights, f"{name}.safetensors")
@@ -84,7 +90,7 @@ def save_snapshot(out: Path, weights: Mapping[str, Any], samples: int, **point: 
 def remove_snapshots(out: Path, after_samples: int = -1) -> None:
     """Deletes the snapshots with more than `after_samples`, and their folder if it is empty."""
     for path in (out / SNAPSHOTS).glob("[0-9]*"):
-        if int(path.stem) > after_samples:
+        if int(path.name.partition("-")[0]) > after_samples:
             path.unlink(missing_ok=True)
     with suppress(OSError):
         (out / SNAPSHOTS).rmdir()
@@ -106,13 +112,27 @@ def evaluate_run(
     update_run(out, final=final, skipped_images=skipped.of_all_ranks())
 
     metrics = out / "metrics.jsonl"
+    by_number: dict[str, list[Path]] = {}
     for path in sorted((out / SNAPSHOTS).glob("*.json")):
-        load_weights(model, path.with_suffix(".safetensors"))
+        _, number, _ = path.stem.split("-")
+        by_number.setdefault(number, []).append(path)
+    for paths in by_number.values():
+        _load_mean(model, [path.with_suffix(".safetensors") for path in paths])
         result, _ = evaluate(model, data, workers)
-        append_metrics(metrics, top1=result.top1, loss=result.loss, **read_json(path))
+        append_metrics(metrics, top1=result.top1, loss=result.loss, **read_json(paths[-1]))
     samples = read_run(out).samples
     append_metrics(metrics, samples=samples, top1=final.top1, loss=final.loss, **final_point)
     remove_snapshots(out)
+
+
+def _load_mean(model: nn.Module, paths: Sequence[Path]) -> None:
+    """Loads the mean of several saved replicas. Integer buffers are those of the first."""
+    mean = safetensors.torch.load(paths[0].read_bytes())
+    for count, path in enumerate(paths[1:], start=2):
+        for name, values in safetensors.torch.load(path.read_bytes()).items():
+            if values.is_floating_point():
+                mean[name].lerp_(values, 1 / count)
+    model.load_state_dict(mean, strict=False)  # the files lack any extra state
 
 
 class SkippedImages:

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
@@ -136,26 +136,30 @@ def train(
         current_interval = int(averaging.progress * settings.evaluations)
         if interval < current_interval < settings.evaluations:
             interval = current_interval
-            weights = _current_weights(settings, averaging, model, start.rounds)
-            if averaging.is_leader:
-                stats = averaging.stats()
-                evaluation.save_snapshot(out, weights, stats.samples, wall_s=stats.elapsed_s)
+            _save_snapshot(settings, averaging, out, interval, model, start.rounds)
 
 
-def _current_weights(
-    settings: TrainSettings, averaging: lasgd.Averaging, model: nn.Module, first_round: int
-) -> dict[str, Tensor]:
-    """Returns the weights to evaluate, without waiting for other nodes.
-
-    The progress has just changed, so a round has just ended. Algorithms that block for their
-    rounds, such as local SGD, therefore have the shared model in every replica.
-    """
+def _save_snapshot(
+    settings: TrainSettings,
+    averaging: lasgd.Averaging,
+    out: Path,
+    number: int,
+    model: nn.Module,
+    first_round: int,
+) -> None:
+    """Saves the weights for one point of the learning curve, without waiting for other nodes."""
     stats = averaging.stats()
     # `mean_weights` would wait until every fragment has been averaged.
     has_mean = settings.algorithm == "lasgd" and stats.rounds - first_round > stats.fragments
+    weights = model.state_dict()
     if has_mean or settings.nodes is not None:  # all ranks of a node must make the same call
-        return averaging.mean_weights()
-    return model.state_dict()
+        weights = averaging.mean_weights()
+    # One replica of a baseline, such as gossip, can be much worse than the mean of all.
+    needs_all_ranks = settings.algorithm not in ("lasgd", "sync_sgd", "independent")
+    if needs_all_ranks or averaging.is_leader:
+        evaluation.save_snapshot(
+            out, weights, number, stats.samples, averaging.rank, wall_s=stats.elapsed_s
+        )
 
 
 def _wrap_in_node(model: nn.Module, settings: TrainSettings) -> nn.Module:

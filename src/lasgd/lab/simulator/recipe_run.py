@@ -265,6 +265,7 @@ class SimulatedRun:
         save_snapshot(
             self._out,
             weights,
+            due,
             samples,
             wall_s=wall_s,
             virtual_s=virtual_s,
