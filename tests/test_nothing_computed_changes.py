@@ -46,8 +46,7 @@ RUNS = {name: {"algorithm": name} for name in registry.names()} | {
     "lasgd, five fragments": {"fragments": 5, "outer_momentum": 0.0},
     "lasgd, int8": {"wire": "int8"},
     "lasgd, sparse": {"wire": "sparse"},
-    "lasgd, bf16, own momentum": {
-        "wire": "bf16",
+    "lasgd, own momentum": {
         "momentum": 0.3,
         "outer_momentum": 0.5,
         "fragments": 3,

@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -28,9 +29,10 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 STEPS, BATCH_SIZE, STEP_S = 400, 32, (0.005, 0.02)
 EQUAL_TIME = "shard, DDP's time"
+NO_CORRECTION = "shard, without drift correction"
 METHODS = {
-    "adamw": ("ddp", "samples", "shard", EQUAL_TIME),
-    "sgd": ("ddp", "samples", "shard"),
+    "adamw": ("ddp", "samples", "shard", EQUAL_TIME, NO_CORRECTION),
+    "sgd": ("ddp", "samples", "shard", NO_CORRECTION),
 }
 MAX_GAP = 3.0
 """The allowed difference from DDP's mean accuracy on a shard, in percentage points."""
@@ -99,11 +101,15 @@ def run_rank(steps: int, seeds: Sequence[int]) -> None:
     """Runs all trainings as one of two ranks. Rank 0 prints the records as one line of JSON."""
     import torch.distributed as dist
 
+    from lasgd.library.runtime.optimizer import drift_correction
+
     dist.init_process_group("gloo")
     records = []
     for optimizer, seed in product(METHODS, seeds):
         for method in METHODS[optimizer]:
-            result = train(optimizer, method, seed, steps, ddp_s=steps * max(STEP_S))
+            gain = 0.0 if method == NO_CORRECTION else drift_correction.GAIN
+            with mock.patch.object(drift_correction, "GAIN", gain):
+                result = train(optimizer, method, seed, steps, ddp_s=steps * max(STEP_S))
             records.append({"optimizer": optimizer, "method": method, "seed": seed, **result})
     if dist.get_rank() == 0:
         print(json.dumps(records), flush=True)
@@ -162,7 +168,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         for method, mean in by_method.items():
             accuracy = " and ".join(f"{value:.1f}%" for value in mean["accuracy"])
             print(f"    {optimizer}, {method}: {accuracy} in {mean['wall_s']:.1f} s")
-            if method not in ("ddp", "samples"):
+            if method == NO_CORRECTION:
+                report.notes.append(f"Without drift correction, {optimizer} reaches {accuracy}.")
+            elif method not in ("ddp", "samples"):
                 gap = max(
                     theirs - ours
                     for theirs, ours in zip(ddp["accuracy"], mean["accuracy"], strict=True)

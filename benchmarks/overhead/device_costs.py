@@ -225,7 +225,6 @@ def measure(context: Any, scenario: Scenario, shows_lines: bool) -> dict[str, An
 def create_scenarios(is_quick: bool) -> dict[str, Scenario]:
     scenarios = {
         "fp32, boost": Scenario("fp32", boost=3.0),
-        "bf16, boost": Scenario("bf16", boost=3.0),
         "int8, boost": Scenario("int8", boost=3.0),
         "sparse": Scenario("sparse"),
         "sparse, highest sparsity": Scenario("sparse", is_sparsest=True),

@@ -13,7 +13,7 @@ from lasgd.library.core.collectives.compressed_all_reduce import CompressedAllRe
 
 
 def codec_named(name: str) -> Codec:
-    """Returns the codec "bf16", "int8", or for example "sparse4" with four index bits."""
+    """Returns the codec "int8", or for example "sparse4" with four index bits."""
     codec = find_codec("sparse", int(name[6:])) if name.startswith("sparse") else find_codec(name)
     assert codec is not None
     return codec

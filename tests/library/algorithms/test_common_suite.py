@@ -92,9 +92,8 @@ def test_buffers_follow_training_however_closely_the_means_follow_each_other(
     assert ended.models[0].running_mean.item() == pytest.approx(1, abs=0.02)
 
 
-@pytest.mark.parametrize("wire", ["bf16", "int8"])
-def test_a_quantized_wire_format_ends_there_too_with_equal_replicas(wire):
-    ended = run("lasgd", wire=wire, round_s=1.7)
+def test_a_quantized_wire_format_ends_there_too_with_equal_replicas():
+    ended = run("lasgd", wire="int8", round_s=1.7)
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.1)
 

@@ -440,11 +440,9 @@ def test_on_any_schedule_of_real_threads_no_step_is_lost_or_counted_twice(
     assert (models[0].x - expected).abs().max() <= tolerance
 
 
-@pytest.mark.parametrize("wire", ["bf16", "int8"])
 @pytest.mark.parametrize("fragments", [1, 3])
-def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(
-    wire, fragments, hasty_switches
-):
+def test_what_a_wire_format_rounds_off_is_in_the_last_exact_average(fragments, hasty_switches):
+    wire = "int8"
     n, steps, size = 3, 60, 999
     network = ScriptedNetwork(n, deliver_at_once=True)
     models = [Point(torch.zeros(size), torch.float64) for _ in range(n)]

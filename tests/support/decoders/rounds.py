@@ -225,7 +225,6 @@ def point_to_point_seeds() -> list[bytes]:
 
 
 CODECS = [
-    find_codec("bf16"),
     find_codec("int8"),
     *(find_codec("sparse", bits) for bits in range(MIN_INDEX_BITS, MAX_INDEX_BITS + 1)),
 ]

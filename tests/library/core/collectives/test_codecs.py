@@ -85,11 +85,6 @@ def test_several_tensors_are_added_with_their_factors_even_if_they_select_the_sa
     torch.testing.assert_close(total, 1.5 * sent - 2 * other)
 
 
-def test_bf16_keeps_eight_bits():
-    values = randn(1000)
-    assert ((encoded("bf16", values)[1] - values).abs() <= values.abs() / 256).all()
-
-
 def test_int8_is_off_by_half_a_unit_of_the_blocks_largest():
     values = randn(4, BLOCK)
     values[1] *= 1e-6  # small numbers keep their precision beside large ones
@@ -152,9 +147,7 @@ def test_a_round_conserves_the_weighted_sum_of_the_replicas(name, ranks, size, s
     )
 
 
-@pytest.mark.parametrize(
-    ("name", "rounds", "error"), [("bf16", 8, 1e-9), ("int8", 8, 1e-9), ("sparse3", 100, 0.05)]
-)
+@pytest.mark.parametrize(("name", "rounds", "error"), [("int8", 8, 1e-9), ("sparse3", 100, 0.05)])
 def test_ranks_without_local_steps_converge_to_their_exact_mean(name, rounds, error):
     models, ranks = randn(4, 3000, dtype=torch.float64), Ranks(name, 4, 3000, torch.float64)
     mean = models.mean(0)
@@ -214,7 +207,6 @@ def scale_of(dtype: torch.dtype, value: float):
         ("sparse3", scale_of(torch.bfloat16, math.inf), "a scale that is not finite"),
         ("sparse3", lambda row: row[-16:].fill_(255), "an index that is out of range"),
         ("int8", scale_of(torch.float32, math.nan), "a scale that is not finite"),
-        ("bf16", scale_of(torch.bfloat16, -math.inf), "a value that is not finite"),
     ],
 )
 def test_an_invalid_payload_is_rejected_with_its_senders_name_and_changes_nothing(

@@ -164,7 +164,7 @@ def test_a_tiny_model_starts_in_fp32_and_is_never_sparse():
     assert link.wires[0] == "fp32" and set(link.wires) == {"fp32", "int8"}
 
 
-@pytest.mark.parametrize("wire", ["fp32", "bf16", "int8", "sparse"])
+@pytest.mark.parametrize("wire", ["fp32", "int8", "sparse"])
 def test_a_given_format_is_kept(wire):
     link = Link(wire=wire)
     link.run(0.1, 1, 100)

@@ -202,7 +202,7 @@ def test_the_latest_mean_does_not_depend_on_the_rounding_of_a_device(device):
     def compute_mean(where: torch.device) -> torch.Tensor:
         mean = initial.to(where, copy=True)
         boost = BoostPreconditioner([whole], where)
-        for update, name in zip(updates, ["sparse", "int8", "bf16"] * 2, strict=True):
+        for update, name in zip(updates, ["sparse", "int8"] * 3, strict=True):
             codec = find_codec(name)
             codes = torch.zeros(-(-layout.size // codec.block), codec.block_bytes).byte()
             codec.encode(update * (initial != 1e-40), codes)
@@ -216,7 +216,7 @@ def test_the_latest_mean_does_not_depend_on_the_rounding_of_a_device(device):
 
 
 @on_devices("cuda")
-@pytest.mark.parametrize("name", ["bf16", "int8", "sparse"])
+@pytest.mark.parametrize("name", ["int8", "sparse"])
 def test_the_rows_of_several_ranks_are_summed_as_on_a_cpu(device, name):
     codec = find_codec(name)
     codes = torch.zeros(3, -(-1000 // codec.block), codec.block_bytes, dtype=torch.uint8)

@@ -1,7 +1,6 @@
 """The arithmetic of the wire formats. codecs.py lists them, and defines their interface.
 
 codec    elements per block   bytes per block          bits per element
-bf16     256                  512                      16
 int8     256                  260                      8.1
 sparse   32 s                 2 + 4 (1 + log2(s + 1))  0.64 for s = 7, 0.011 for s = 1,023
 """
@@ -26,31 +25,6 @@ GPU_TILE_SIZE = 1 << 25
 kernels."""
 MAX_BFLOAT16 = torch.finfo(torch.bfloat16).max
 """Larger float32 values are clamped, because they could be rounded to infinity."""
-
-
-class BFloat16Codec:
-    """Encodes each element as bfloat16."""
-
-    name = "bf16"
-    block = 256
-    block_bytes = 512
-
-    def encode(self, values: Tensor, codes: Tensor) -> None:
-        rounded = codes.view(-1).view(torch.bfloat16)[: values.numel()]
-        rounded.copy_(values).clamp_(-MAX_BFLOAT16, MAX_BFLOAT16)
-        values.copy_(rounded)
-
-    def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        for blocks, rows in _tiles(total, codes, self.block, tile_size(total) // self.block):
-            decoded = rows.view(torch.bfloat16)[..., : blocks.shape[1]]
-            for addend, factor in zip(decoded, factors, strict=True):
-                blocks.add_(addend, alpha=factor)
-
-    def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        values = codes.flatten(1).view(torch.bfloat16)[:, :elements]
-        if not _is_finite(values):
-            return "a value that is not finite"
-        return None
 
 
 class Int8Codec:

@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 
 WIRE_FORMATS: dict[str, str | None] = {
     "fp32": None,  # uncompressed
-    "bf16": "BFloat16Codec",
     "int8": "Int8Codec",
     "sparse": "SparseCodec",
 }
