@@ -60,6 +60,37 @@ dist.destroy_process_group()
 """
 
 
+WRITING = """
+import torch, torch.distributed as dist, lasgd
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo")
+model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(4)))
+for parameter in model.parameters():
+    parameter.detach().fill_(1.0)
+optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=0.0, momentum=0.9)
+with lasgd.attach(model, optimizer, seconds=100, batch_size=1) as averaging:
+    assert averaging.runtime.algorithm.outer_momentum
+    state, written_round = averaging.runtime.loop_state, None
+    while not averaging.finished:
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        if written_round is None and state.round > 10:
+            assert not state.writes.are_recurring
+            written_round = state.round
+            for parameter in model.parameters():
+                parameter.data.to_local().mul_(1 + dist.get_rank())
+        if written_round and state.round > written_round + 30:
+            averaging.stop(final_average=True)
+shards = torch.cat([parameter.to_local().flatten() for parameter in model.parameters()])
+assert (shards == 1 + dist.get_rank()).all(), shards
+dist.destroy_process_group()
+"""
+"""Only the follower's shards change, once. Outer momentum would multiply that change by five."""
+
+INLINE_SCRIPTS = {"counting": COUNTING, "writing": WRITING}
+
+
 class Machine:
     """The ranks of one machine, with the environment that `torchrun --standalone` gives them."""
 
@@ -75,7 +106,9 @@ class Machine:
         }
         environment |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(size))
         self._log = folder / f"{port}.log"
-        arguments = ("-c", COUNTING) if kind == "counting" else (SCRIPT, kind, str(samples))
+        arguments = (SCRIPT, kind, str(samples))
+        if kind in INLINE_SCRIPTS:
+            arguments = ("-c", INLINE_SCRIPTS[kind])
         self.ranks = [
             Python(
                 *arguments, cwd=folder, environment=environment | {"RANK": str(rank)}, out=self._log
@@ -202,6 +235,10 @@ def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sa
         "an epoch's last step is padded to two samples on each of three ranks"
     )
     assert (second.folder / "run" / "model.safetensors").exists()
+
+
+def test_a_write_to_a_sharded_model_is_not_amplified(new_run):
+    new_run(members=1)("a", "writing", 2).wait_succeeded()
 
 
 def test_a_sharded_node_loses_no_local_step_to_its_leaders_copy(new_run):

@@ -35,7 +35,7 @@ SYNC_PERIOD_S = 0.05
 MAX_SYNC_INTERVAL = 4
 """The maximum number of steps between two status exchanges."""
 
-REQUESTS = RankRequestFlags.END | RankRequestFlags.FINISH
+REQUESTS = RankRequestFlags.END | RankRequestFlags.FINISH | RankRequestFlags.RECURRING_WRITES
 """The requests that any rank makes for the whole node."""
 
 LAST_ROUNDS = 3
@@ -58,7 +58,7 @@ class NodeSync(LoopSync):
         self.loop_state = copy.deepcopy(context.run_state)
         self._node = node
         self._weights = weights
-        self._has_stepped = False
+        self._shard_sums: list[float] | None = None  # as lasgd or an optimizer has left them
         self._replica = context.replica
         self._writes = context.replica.writes
         self._scaling = LocalScaling(context.group.world_size)
@@ -98,6 +98,7 @@ class NodeSync(LoopSync):
         self._steps_until_exchange -= 1
         if self._steps_until_exchange == 0:
             self._steps_until_exchange = self._wait_exchanged(self._context.timeout_s)
+        self._shard_sums = self._weights.shard_sums()
 
     def wait_attached(self) -> None:
         """Gives all ranks the initial model and state of local rank 0."""
@@ -108,9 +109,26 @@ class NodeSync(LoopSync):
 
     def wait_before_step(self) -> None:
         """Collects the shards before the first step, because the script may have loaded weights."""
-        if not self._has_stepped:
+        if self._shard_sums is None:
             self.wait_collected()
-        self._has_stepped = True
+        else:
+            self._check_shards()
+
+    def _check_shards(self) -> None:
+        """Ends outer momentum if the script has written to a sharded model, even only once.
+
+        The write detector sees only the leader's copy of such a model.
+        """
+        counters = self._replica.counters
+        if counters.has_left or counters.has_requested(RankRequestFlags.RECURRING_WRITES):
+            return
+        if self._weights.shard_sums() != self._shard_sums:
+            counters.request(RankRequestFlags.RECURRING_WRITES)
+            self._context.warn(
+                "the script has changed a sharded model outside of optimizer.step(). The change is "
+                "averaged with the other nodes' weights like a step, and the run continues without "
+                "outer momentum, which costs accuracy on slow links. Load weights before attach"
+            )
 
     def wait_collected(self) -> None:
         """Updates the leader's copy of a sharded model."""
@@ -137,7 +155,12 @@ class NodeSync(LoopSync):
 
     def wait_synchronized(self) -> None:
         """Exchanges the status, however long the other ranks take to get here."""
+        if self._shard_sums is None:
+            self._wait_exchanged(MAX_TIMEOUT_S)
+            return
+        self._check_shards()
         self._wait_exchanged(MAX_TIMEOUT_S)
+        self._shard_sums = self._weights.shard_sums()
 
     def wait_loop_ended(self) -> None:
         """Passes the last local steps and requests to the leader, before the run ends."""
@@ -217,8 +240,13 @@ class NodeSync(LoopSync):
         """Returns the averaged tensors that hold the latest local step, or None if all do."""
         if not self._weights.is_sharded:
             return None
+        # A write must not reach a round until all members have given up outer momentum.
+        has_written = self._replica.counters.has_requested(RankRequestFlags.RECURRING_WRITES)
+        must_wait = has_written and not self.loop_state.writes.are_recurring
+        own_names = None if must_wait else self._due_names()
+        proposals = self._node.wait_gathered("a merge", own_names, timeout_s)
+        names = [] if None in proposals else proposals[0]
         # The leader's copy must be updated first, or distributing it would undo local steps.
-        names = self._node.wait_first("a merge", self._due_names(), timeout_s)
         self._weights.wait_collected(names)
         return names
 

@@ -68,6 +68,15 @@ class NodeWeights:
         return by_name
 
     @torch.no_grad()
+    def shard_sums(self) -> list[float]:
+        """Returns the sum of each trained shard, or nothing without fully_shard. Synchronizes."""
+        if not self.is_sharded:
+            return []
+        shards = [local_tensor(each) for each in self.tensors().values() if each.requires_grad]
+        sums = torch.stack([shard.sum(dtype=torch.float32) for shard in shards])
+        return sums.nan_to_num().tolist()
+
+    @torch.no_grad()
     def wait_collected(self, names: Iterable[str] | None = None) -> None:
         """Updates the leader's copy of a sharded model from the shards. Collective."""
         if not self.is_sharded:
