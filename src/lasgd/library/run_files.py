@@ -164,7 +164,10 @@ class CheckpointedRunFiles(RecordedRunFiles):
             )
             if recorder.is_leader():
                 progress = runtime.loop_state.progress
-                message = f"{recorder.folder}: resuming at {progress:.1%} of the budget"
+                message = (
+                    f"{recorder.folder}: resuming at {progress:.1%} of the budget. If the data or "
+                    "the script has changed, use another folder"
+                )
                 logging.getLogger("lasgd").warning(message)
         self._newest = None  # which closes the file
 

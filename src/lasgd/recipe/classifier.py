@@ -135,6 +135,8 @@ def _build_untrained(folder: Path, record: ClassifierRecord) -> nn.Module:
 def load_weights(module: nn.Module, path: Path) -> None:
     """Loads the state dict in a safetensors file into `module`."""
     # A safetensors file holds only tensors, so any extra state keeps its initial value.
-    state = module.state_dict()
-    extra_state = {key: value for key, value in state.items() if not isinstance(value, Tensor)}
-    module.load_state_dict(extra_state | safetensors.torch.load(path.read_bytes()))
+    state = module.state_dict()  # which also has the versions that some layers need for loading
+    for key in [key for key, value in state.items() if isinstance(value, Tensor)]:
+        del state[key]
+    state.update(safetensors.torch.load(path.read_bytes()))
+    module.load_state_dict(state)

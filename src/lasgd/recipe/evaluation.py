@@ -127,12 +127,13 @@ def evaluate_run(
 
 def _load_mean(model: nn.Module, paths: Sequence[Path]) -> None:
     """Loads the mean of several saved replicas. Integer buffers are those of the first."""
-    mean = safetensors.torch.load(paths[0].read_bytes())
+    mean = model.state_dict()  # the files lack any extra state, and the versions of the layers
+    mean.update(safetensors.torch.load(paths[0].read_bytes()))
     for count, path in enumerate(paths[1:], start=2):
         for name, values in safetensors.torch.load(path.read_bytes()).items():
             if values.is_floating_point():
                 mean[name].lerp_(values, 1 / count)
-    model.load_state_dict(mean, strict=False)  # the files lack any extra state
+    model.load_state_dict(mean)
 
 
 class SkippedImages:

@@ -49,10 +49,10 @@ def launch(folder, epochs, ranks=1, make_scheduler=cosine, schedules_first=False
                 lrs[epoch] = optimizer.param_groups[0]["lr"]
                 # or torch warns on a rank that gets no batch in its first epoch
                 optimizer._opt_called = True
-                scheduler.step()
                 for numbers in averaging.batches(loader):
                     seen.update(numbers.tolist())
                     train_step(model, optimizer, seed=r)
+                scheduler.step()
         return {"first": first, "last": values(model), "lrs": lrs, "seen": seen}
 
     return wait_all([lambda r=r: rank(r) for r in range(ranks)])
@@ -106,6 +106,29 @@ def test_a_scheduler_of_an_extended_run_follows_the_longer_schedule(
     [extended] = raise_any(launch(tmp_path / "extended", 6, 1, make, schedules_first))
     assert list(extended["lrs"]) == [3, 4, 5]
     assert all(math.isclose(lr, expected["lrs"][epoch]) for epoch, lr in extended["lrs"].items())
+
+
+class OwnScheduler:
+    """Its state dict holds its length, as with timm's schedulers."""
+
+    def __init__(self, optimizer, epochs):
+        self.optimizer = optimizer
+        self.epochs = epochs
+
+    def step(self):
+        pass
+
+    def state_dict(self):
+        return {"epochs": self.epochs}
+
+    def load_state_dict(self, state):
+        self.epochs = state["epochs"]
+
+
+def test_a_scheduler_that_would_keep_its_old_length_is_refused(tmp_path):
+    raise_any(launch(tmp_path, 1, make_scheduler=OwnScheduler))
+    [error] = launch(tmp_path, 2, make_scheduler=OwnScheduler)
+    assert isinstance(error, ConfigurationError) and "the budget has changed" in str(error)
 
 
 @pytest.mark.parametrize("epochs", [1, 2])

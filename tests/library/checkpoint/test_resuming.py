@@ -103,7 +103,7 @@ def disks(tmp_path) -> list[Path]:
 
 
 @also_on_devices(after=["cb"])
-@pytest.mark.parametrize("after", ["b", "ab", "cb", *map(slow, ["a", "aa", "ba", "abc"])])
+@pytest.mark.parametrize("after", ["b", "ba", "cb", *map(slow, ["a", "aa", "ab", "abc"])])
 def test_all_ranks_resume_from_the_newest_checkpoint_on_any_machines(tmp_path, after):
     first = raise_any(launch([tmp_path / "a", tmp_path / "b"], stop_at=100, wire="int8"))
     saved = [newest(tmp_path / disk) for disk in after if disk != "c"]
@@ -410,10 +410,35 @@ def test_a_script_that_adds_a_parameter_group_during_the_run_resumes(tmp_path, c
     assert "optimizer had more parameter groups in the checkpoint" in caplog.text
 
 
+def stop_at_once(folder: Path, model: nn.Module, **objects) -> None:
+    with alone(model, torch.optim.SGD(model.parameters()), run=folder) as averaging:
+        averaging.register_state(**objects)
+        averaging.stop()
+
+
+def test_a_layer_that_checks_its_version_resumes(tmp_path):
+    versions = []
+    for _ in range(2):
+        model = nn.BatchNorm1d(2)
+        model.register_load_state_dict_pre_hook(lambda *args: versions.append(args[3]["version"]))
+        stop_at_once(tmp_path, model)
+    assert versions == [model._version]
+
+
+def test_resuming_with_the_state_of_a_rank_that_joined_late_is_reported(start, tmp_path, caplog):
+    loop = start()
+    loop.averaging.register_state(ema={})
+    loop.averaging.runtime.has_joined = True
+    loop.reach(100)
+    loop.averaging.close()
+    stop_at_once(tmp_path, small_model(), ema={})
+    assert "ema: restored from a rank that had joined the run late" in caplog.text
+
+
 def test_resuming_with_another_learning_rate_is_reported(tmp_path, caplog):
     for lr in (0.1, 0.1, 0.2):
-        assert "learning rates" not in caplog.text
+        assert "the script sets" not in caplog.text
         model = small_model()
         with alone(model, torch.optim.SGD(model.parameters(), lr=lr), run=tmp_path) as averaging:
             averaging.stop()
-    assert "sets the learning rates 0.2, but the resumed run began with 0.1" in caplog.text
+    assert "sets lr=0.2, but the resumed run began with lr=0.1" in caplog.text

@@ -151,7 +151,8 @@ class CheckpointSaver(RuntimeComponent):
             round=self._progress.round,
             position=position,
             budget=state.budget,
-            initial_lrs=state.initial_lrs,
+            hyperparameters=state.hyperparameters,
+            has_joined=runtime.has_joined,
             shapes=state.shapes,
             states=states,
         )

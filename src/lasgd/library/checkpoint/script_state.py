@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lasgd.library.checkpoint.encoding import AddTensor, encode_state
-from lasgd.library.checkpoint.storage import Checkpoint
+from lasgd.library.checkpoint.storage import Checkpoint, Contents
 from lasgd.library.common.errors import ConfigurationError, escape_controls
 from lasgd.library.runtime.nodes.node_weights import sharded_like
 from lasgd.library.runtime.run_plan import RunPlan
@@ -40,8 +40,8 @@ class ScriptState:
         self._has_stepped = False
 
         self.budget = (plan.samples, plan.seconds)
-        self.initial_lrs = ", ".join(str(group.get("lr")) for group in self._param_groups())
-        """The learning rates with which the run began, before it was first resumed."""
+        self.hyperparameters = "; ".join(map(_describe, self._param_groups()))
+        """Those with which the run began, before it was first resumed."""
         self.shapes = [list(parameter.shape) for parameter in plan.role.module.parameters()]
         self.register({"model": plan.role.module, **self._optimizers})
 
@@ -61,8 +61,15 @@ class ScriptState:
         checkpoint = self._restored
         if checkpoint is None:
             return
+        if checkpoint.contents.budget != self.budget:
+            self._check_extendable()
         for name in objects:
             self._restore(checkpoint, name)
+        if checkpoint.contents.has_joined:
+            self._warn(
+                f"{', '.join(objects)}: restored from a rank that had joined the run late. "
+                "A step count or a moving average in that state lacks the steps that it missed"
+            )
         if checkpoint.contents.budget == self.budget:
             # Creating a scheduler has overwritten the restored learning rates.
             for name, optimizer in self._optimizers.items():
@@ -85,13 +92,13 @@ class ScriptState:
         contents = checkpoint.contents
         if contents.shapes != self.shapes:
             raise ConfigurationError(f"{checkpoint.path} belongs to another model. {_REMEDY}")
-        if contents.initial_lrs != self.initial_lrs:
+        if contents.hyperparameters != self.hyperparameters:
             self._warn(
-                f"the script sets the learning rates {self.initial_lrs}, but the resumed run began "
-                f"with {escape_controls(contents.initial_lrs)} and keeps its own. To train with "
-                "other values, use another folder"
+                f"the script sets {self.hyperparameters}, but the resumed run began with "
+                f"{escape_controls(contents.hyperparameters)} and keeps its own values. To train "
+                "with others, use another folder"
             )
-            self.initial_lrs = contents.initial_lrs
+            self.hyperparameters = contents.hyperparameters
         if restores_model:
             self._restore(checkpoint, "model")
         for name in self._optimizers:
@@ -106,12 +113,26 @@ class ScriptState:
         self._restored = None
         # A scheduler adds this key to the parameter groups of its optimizer.
         is_scheduled = any("initial_lr" in group for group in self._param_groups())
-        has_scheduler = any(isinstance(value, LRScheduler) for value in self._objects.values())
-        if is_scheduled and not has_scheduler:
+        if is_scheduled and not self._schedulers():
             self._warn(
                 "the optimizer has a learning rate scheduler that checkpoints do not include, so a "
                 "resumed run would restart its schedule. Call "
                 "averaging.register_state(scheduler=scheduler) before the first step"
+            )
+
+    def _schedulers(self) -> list[Any]:
+        """Returns the registered schedulers, also those that do not derive from PyTorch's."""
+        return [value for value in self._objects.values() if hasattr(value, "optimizer")]
+
+    def _check_extendable(self) -> None:
+        """Raises ConfigurationError unless the schedulers can be replayed for another budget."""
+        schedulers = self._schedulers()
+        is_from_torch = all(isinstance(each, LRScheduler) for each in schedulers)
+        if not is_from_torch or len({each.optimizer for each in schedulers}) < len(schedulers):
+            raise ConfigurationError(
+                "the budget has changed, and the schedule can follow that only with one "
+                "torch.optim.lr_scheduler.LRScheduler per optimizer. Do not register the "
+                "schedulers, and set the learning rate from the epoch or from averaging.progress"
             )
 
     def _param_groups(self) -> list[dict[str, Any]]:
@@ -121,18 +142,18 @@ class ScriptState:
     def _restore(self, checkpoint: Checkpoint, name: str) -> None:
         if name not in checkpoint.states:
             raise ConfigurationError(f"{checkpoint.path} has no state for {name!r}. {_REMEDY}")
-        is_extended = checkpoint.contents.budget != self.budget
         try:
-            self._load(name, checkpoint.states[name], is_extended)
+            self._load(name, checkpoint.states[name], checkpoint.contents)
         except (AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
             detail = f"{type(error).__name__}: {error}".splitlines()[-1].strip("\t .")
             raise ConfigurationError(
                 f"{checkpoint.path} does not fit {name}: {escape_controls(detail)}. {_REMEDY}"
             ) from error
 
-    def _load(self, name: str, state: Any, is_extended: bool) -> None:
+    def _load(self, name: str, state: Any, contents: Contents) -> None:
         """Loads `state` into an object, which must not keep the tensors of the mapped file."""
         value = self._objects[name]
+        is_extended = contents.budget != self.budget
         follows_steps = isinstance(value, LRScheduler) and not isinstance(value, ReduceLROnPlateau)
         if isinstance(value, nn.Module):
             _load_module(value, state)
@@ -145,13 +166,18 @@ class ScriptState:
             _load_optimizer(value, state, is_extended)
         elif is_extended and follows_steps:
             # Its state dict would bring back the length of the old schedule.
-            _replay_scheduler(value, state)
+            _replay_scheduler(value, state, contents.position["epochs_done"])
         elif isinstance(value, torch.GradScaler) and not state:
             pass  # it was disabled on the machine that saved it, so this one starts anew
         elif isinstance(value, MutableMapping):
             value.update(copy.deepcopy(state))
         else:
             value.load_state_dict(copy.deepcopy(state))
+
+
+def _describe(group: Mapping[str, Any]) -> str:
+    names = ("lr", "weight_decay", "momentum", "betas")
+    return ", ".join(f"{name}={group[name]}" for name in names if group.get(name))
 
 
 def _state_of(name: str, value: Any) -> Any:
@@ -166,11 +192,14 @@ def _state_of(name: str, value: Any) -> Any:
 
 
 def _load_module(module: nn.Module, state: Mapping[str, Any]) -> None:
-    state = dict(state)
-    for key, own in module.state_dict().items():
-        if hasattr(own, "device_mesh"):  # a DTensor
-            state[key] = sharded_like(own, state[key])
-    module.load_state_dict(state)
+    # The module's own state dict has the versions of its layers, without which some cannot load.
+    loaded = module.state_dict()
+    own = dict(loaded)
+    loaded.clear()
+    for key, value in state.items():
+        is_dtensor = hasattr(own.get(key), "device_mesh")
+        loaded[key] = sharded_like(own[key], value) if is_dtensor else value
+    module.load_state_dict(loaded)
 
 
 def _load_optimizer(optimizer: Optimizer, state: Mapping[str, Any], is_extended: bool) -> None:
@@ -213,13 +242,16 @@ def _saved_groups(optimizer: Optimizer, state: Mapping[str, Any]) -> list[dict[s
     return groups
 
 
-def _replay_scheduler(scheduler: Any, state: Mapping[str, Any]) -> None:
+def _replay_scheduler(scheduler: Any, state: Mapping[str, Any], epochs: int) -> None:
     """Steps a new scheduler as often as the one that saved `state`. It keeps its own length."""
     while "last_epoch" not in state:  # a ChainedScheduler has only the counts of its parts
         state = state["_schedulers"][0]
     for group, lr in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
         group["lr"] = lr  # most schedulers derive the next value from this one
+    steps = state["last_epoch"]
+    if steps == epochs - 1:  # the final checkpoint precedes the step that ends the last epoch
+        steps = epochs
     # PyTorch would warn that the scheduler steps before its optimizer.
     with warnings.catch_warnings(action="ignore", category=UserWarning):
-        for _ in range(state["last_epoch"]):
+        for _ in range(steps):
             scheduler.step()

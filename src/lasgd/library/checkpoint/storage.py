@@ -25,7 +25,7 @@ from lasgd.library.run_folder.file_utils import find_checkpoints
 from lasgd.library.run_folder.model_file import save_tensors
 from lasgd.library.runtime.data.batch_iterator import LoopPosition
 
-FORMAT_VERSION = "6"
+FORMAT_VERSION = "7"
 
 
 class Contents(msgspec.Struct):
@@ -36,9 +36,10 @@ class Contents(msgspec.Struct):
     round: Count
     position: LoopPosition
     budget: tuple[float | None, float | None]  # in samples and in seconds
-    initial_lrs: str  # the learning rates with which the run began
+    hyperparameters: str  # those with which the run began
     shapes: list[list[int]]  # those of the model's parameters
     states: dict[str, Any]  # the result of `encode_state` for each object, by name
+    has_joined: bool = False  # whether the rank that saved it had joined a run in progress
 
 
 class Checkpoint(NamedTuple):

@@ -100,6 +100,7 @@ class Recorder(RuntimeComponent):
         """Subscribes to the metrics and the timeline events of `runtime`."""
         self._runtime = runtime
         self._timeline = Timeline(runtime.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
+        self._registration.find_moved(self._group.members)
         # Only the first leader discards lines of an earlier attempt. Later ones append.
         self._must_truncate = self.is_leader()
         runtime.on_record(self._add_interval)

@@ -106,6 +106,7 @@ class RankFolderLock:
 
     def __init__(self, folder: Path, rank: int, run_id: str):
         self._rank = rank
+        self._elsewhere: list[int] = []
         self._run_file = folder / "run.json"
         self._registry = folder / "ranks" / f"{zlib.crc32(run_id.encode()):08x}"
         # An error releases the locks that have been acquired so far. Otherwise `close` does.
@@ -136,9 +137,13 @@ class RankFolderLock:
 
         self._run_file.unlink(missing_ok=True)  # it describes the previous attempt
 
+    def find_moved(self, registered: Sequence[int]) -> None:
+        """Finds those live, `registered` ranks that used this folder only in an earlier attempt."""
+        self._elsewhere = [rank for rank in registered if is_locked(self._lock_file(rank)) is False]
+
     def shares_folder_with(self, rank: int) -> bool:
         """Returns whether `rank` has registered in this folder, and not on another host's disk."""
-        return self._lock_file(rank).exists()
+        return rank not in self._elsewhere and self._lock_file(rank).exists()
 
     def is_last(self) -> bool:
         """Returns whether all ranks have released the run folder. Call it after `close`."""
