@@ -36,6 +36,7 @@ import simulated_device
 from lasgd.library.checkpoint.saving import CheckpointSaver
 from lasgd.library.checkpoint.storage import read_newest
 from lasgd.library.core.collectives import communication_controller
+from lasgd.library.runtime.membership import initial_sync
 from mirror_transport import MirrorTransport
 from rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -156,7 +157,10 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         transport="zeromq",
         start_timeout_s=TIMEOUT_S,
     )
-    group = None if scenario.has_real_peers else MirrorTransport(rank, RANKS)
+    group = None
+    if not scenario.has_real_peers:
+        group = MirrorTransport(rank, RANKS)
+        initial_sync.wait_broadcast = lambda *_, **__: None  # mirrored peers have equal weights
     averaging = lasgd.attach(
         model,
         optimizer,

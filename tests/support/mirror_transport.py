@@ -61,5 +61,5 @@ class MirrorTransport:
     def _refuse(self, *_: Any) -> NoReturn:
         raise NotImplementedError("mirrored peers take part only in the rounds of lasgd")
 
-    wait_broadcast = publish = abort = leave = _do_nothing
+    abort = leave = _do_nothing
     wait_all_to_all = wait_all_gather = wait_gradient_group = wait_p2p = _refuse

@@ -116,8 +116,10 @@ class RunLifecycle:
 
     def fail_by_peer(self, error: PeerError) -> None:
         """Stores a communication error as this rank's failure, prefixed with `where`."""
+        # The message has the cause. The tracebacks of the transport would only bury it.
+        error.__cause__ = None
         failure = PeerError(f"{self.where}: {error}")
-        failure.__cause__ = error
+        failure.__cause__ = error.with_traceback(None)
         self.fail(failure, "the group")
 
     def check_open(self) -> None:
