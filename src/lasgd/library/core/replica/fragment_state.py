@@ -153,7 +153,6 @@ class FragmentState:
                 residual.copy_(values)
         self.move("replace")
 
-    @torch.no_grad()
     def apply(self, skips: Callable[[Tensor], bool] | None = None) -> None:
         """Applies the pending correction or replacement in place.
 

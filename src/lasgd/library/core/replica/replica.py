@@ -372,7 +372,6 @@ class Replica:
 
     # 3. Merge
 
-    @torch.no_grad()
     def merge(self) -> None:
         """Applies all pending corrections to the model: x <- x + r ;  r <- 0.
 
@@ -427,7 +426,6 @@ class Replica:
 
     # 4. Hand over
 
-    @torch.no_grad()
     def hand_over(self) -> None:
         """Copies the fragments that are sent next, after `merge`. It never blocks or allocates."""
         store = self.store

@@ -313,6 +313,7 @@ class CompressingAverager(Averager):
         digests = torch.empty(group.world_size, len(digest), dtype=torch.uint8)
         outgoing = digest.expand_as(digests).contiguous()
         _, arrived_s = group.wait_all_to_all(header, outgoing, digests, timeout_s)
+        self._check(header)
 
         if not any(_weights(header)) or not bool((digests == digest).all()):
             # The caller falls back to an exact average, which sums the header again.

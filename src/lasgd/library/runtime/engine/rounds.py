@@ -19,7 +19,7 @@ from lasgd.library.core.collectives.algorithm_requests import (
     RoundPurpose,
 )
 from lasgd.library.core.status.replica_health import Health
-from lasgd.library.core.status.status_header import RoundReport, check_header, full_row, own_header
+from lasgd.library.core.status.status_header import RoundReport, full_row, own_header
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager
@@ -83,7 +83,6 @@ class RoundExecutor:
         # This sums the header in place, which fills in the rows of the other ranks.
         mean, arrived_s = self._averager.wait_mean(request, header, timeout_s)
 
-        check_header(header.numpy(), context.run_state.members)
         self._warnings.check_link(header.numpy())
         self._warnings.check_delay(arrived_s - begin_s, counters.samples - earlier_samples)
         context.peer_stats.update(header)
