@@ -14,9 +14,7 @@ from collections.abc import Callable
 
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.library.common.errors import InternalError
-
-_RECENT_STEPS = 9
-"""The number of steps whose median compute time predicts that of the current step."""
+from lasgd.library.core.status.rank_counters import RECENT_STEPS
 
 
 class SlowStepEmulator:
@@ -75,7 +73,7 @@ class SlowStepEmulator:
         self._waited_before_s = 0.0  # `waited_s()` when the step began
         self._slept_s = 0.0  # within the step
         self._stalled_s = 0.0
-        self._recent_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # their compute times
+        self._recent_s: deque[float] = deque(maxlen=RECENT_STEPS)  # their compute times
 
     def begin(self) -> None:
         """Starts timing a local step.

@@ -188,7 +188,7 @@ def test_without_outer_momentum_there_is_no_mean_to_measure_by():
 
 
 def test_a_large_fragment_is_measured_chunk_by_chunk(monkeypatch):
-    monkeypatch.setattr("lasgd.library.core.update_rule.latest_mean.CPU_CHUNK_SIZE", 3)
+    monkeypatch.setattr("lasgd.library.core.update_rule.latest_mean.tile_size", lambda _: 3)
     ranks = started(fragments=2)
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()

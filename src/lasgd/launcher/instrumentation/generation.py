@@ -158,8 +158,8 @@ class Generation:
         self.steps += 1
         if self.waiting:
             self.transfer_steps += 1
-        if self.waiting or self.averaging.run_state.round != self._latest_round[0]:
-            self._latest_round = self.averaging.run_state.round, self.steps, time.perf_counter()
+        if self.waiting or self.averaging.round != self._latest_round[0]:
+            self._latest_round = self.averaging.round, self.steps, time.perf_counter()
         self._is_sharing = self._is_sharing or self.averaging.has_completed_cycle
         if self._is_sharing:
             self.shared_steps += 1
@@ -191,7 +191,7 @@ class Generation:
         """Whether a helper or its link holds up the rounds."""
         _, step, time_s = self._latest_round
         max_steps = max(MIN_STALL_STEPS, STALL_FACTOR * self.transfer_steps)
-        max_s = MIN_STALL_S + STALL_FACTOR * self.averaging.run_state.pace.round_interval_s
+        max_s = MIN_STALL_S + STALL_FACTOR * self.averaging.round_interval_s
         return self.steps - step > max_steps and time.perf_counter() - time_s > max_s
 
     # Handing out work

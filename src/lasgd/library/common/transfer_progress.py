@@ -5,9 +5,8 @@ from __future__ import annotations
 import logging
 import time
 
-# A transfer of less than QUIET_BYTES is reported only once it has taken QUIET_S.
-QUIET_BYTES = 10**6
 QUIET_S = 2.0
+"""A transfer is reported only once it has taken this long."""
 
 LOG_INTERVAL_S = 10.0
 
@@ -21,10 +20,7 @@ class TransferProgress:
         self._done_bytes = 0
         self._begin_s = time.perf_counter()
         self._is_shown = False  # whether the latest report was of an unfinished transfer
-        self._due_s = self._begin_s
-        if total_bytes < QUIET_BYTES:
-            self._due_s += QUIET_S
-        self.advance(0)
+        self._due_s = self._begin_s + QUIET_S
 
     def advance(self, n_bytes: int) -> None:
         """Counts `n_bytes` more as transferred."""

@@ -9,14 +9,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.run_folder.progress import PROGRESS_FILE
 from lasgd.library.run_folder.records import (
     has_checkpoint,
     is_finished,
 )
 from lasgd.library.system import files
-
-POLL_INTERVAL_S = 0.05
 
 
 @contextlib.contextmanager

@@ -115,6 +115,7 @@ class GenerationAveraging:
             momentum = default_outer_momentum(groups, group.world_size, max_fragments)
 
         self._context = context = self._create_context(layout, momentum)
+        self._pace = context.run_state.pace
         self._communicator = _create_communicator(context)
         self._steps = StepDriver(context, components=())
         self._steps.start()
@@ -194,14 +195,19 @@ class GenerationAveraging:
             self.accept()
 
     @property
-    def run_state(self) -> SharedRunState:
-        """The number and the pace of the rounds."""
-        return self._context.run_state
+    def round(self) -> int:
+        """The number of completed rounds."""
+        return self._context.run_state.round
+
+    @property
+    def round_interval_s(self) -> float:
+        """The target seconds between the starts of two rounds."""
+        return self._pace.round_interval_s
 
     @property
     def has_completed_cycle(self) -> bool:
         """Whether every fragment has been averaged."""
-        return self.run_state.round >= len(self._context.replica.fragments)
+        return self.round >= len(self._context.replica.fragments)
 
     @property
     def problem(self) -> str:

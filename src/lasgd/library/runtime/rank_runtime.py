@@ -14,7 +14,11 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.run_state.timeouts import THREAD_TIMEOUT_S, NoProgressTimeout
+from lasgd.library.core.run_state.timeouts import (
+    POLL_INTERVAL_S,
+    THREAD_TIMEOUT_S,
+    NoProgressTimeout,
+)
 from lasgd.library.core.status.rank_counters import IntervalCallback
 from lasgd.library.core.status.replica_health import Health
 from lasgd.library.runtime.data.batch_iterator import Batch, BatchIterator, LoopPosition
@@ -28,8 +32,6 @@ from lasgd.library.runtime.run_plan import RunPlan
 from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
 from lasgd.library.runtime.usage_checks import UsageChecks
 from lasgd.library.runtime.workers import RankWorkers
-
-JOIN_POLL_INTERVAL_S = 0.01
 
 _attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["RankRuntime"]]()
 """The runtime to which each optimizer was attached most recently."""
@@ -196,7 +198,7 @@ class RankRuntime:
     def _wait_healthy(self, timeout_s: float) -> None:
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
         while not self.replica.is_healthy:
-            has_ended = self.communicator.ended.wait(JOIN_POLL_INTERVAL_S)
+            has_ended = self.communicator.ended.wait(POLL_INTERVAL_S)
             self.workers.poll()
             # Only a merge makes the replica healthy. It is deferred while the communicator holds
             # the replica's lock, so it may take several attempts.

@@ -1,16 +1,12 @@
-"""Measures the memory of the host that this process has used, and can still use."""
+"""Measures the memory of the host that this process can still use."""
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import psutil
 
 from lasgd.library.system import host
-
-if sys.platform != "win32":
-    import resource
 
 CGROUP = Path("/sys/fs/cgroup")
 
@@ -29,11 +25,3 @@ def available_bytes() -> int:
     except (OSError, ValueError, KeyError):  # there is no control group, or its limit is "max"
         return available
     return min(available, max(0, limit - used))
-
-
-def peak_bytes() -> int:
-    """Returns the largest resident size that this process has had."""
-    if sys.platform == "win32":
-        return psutil.Process().memory_info().peak_wset
-    unit_bytes = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes

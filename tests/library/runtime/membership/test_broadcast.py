@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -197,15 +199,14 @@ def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_r
         assert received[1] < 50_000
 
 
-def test_the_progress_of_a_large_transfer_is_logged(caplog):
-    def transfer(total_bytes: int) -> None:
-        progress = TransferProgress("rank 1 receives weights", total_bytes)
-        for _ in range(100):
-            progress.advance(total_bytes // 100)
-
-    transfer(1000)
-    transfer(5 * 10**6)
-    assert [message.partition(" in ")[0] for message in caplog.messages] == [
-        "rank 1 receives weights: 0.0 of 5.0 MB",
-        "rank 1 receives weights: 5.0 of 5.0 MB",
+def test_only_the_progress_of_a_long_transfer_is_logged(caplog, monkeypatch):
+    for seconds in (0.01, 4.0):
+        clock = SimpleNamespace(perf_counter=itertools.count(0.0, seconds).__next__)
+        monkeypatch.setattr("lasgd.library.common.transfer_progress.time", clock)
+        progress = TransferProgress("rank 1 receives weights", 3 * 10**6)
+        for _ in range(3):
+            progress.advance(10**6)
+    assert caplog.messages == [
+        "rank 1 receives weights: 1.0 of 3.0 MB, 8 s left",
+        "rank 1 receives weights: 3.0 of 3.0 MB in 12.0 s",
     ]

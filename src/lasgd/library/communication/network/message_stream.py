@@ -169,6 +169,11 @@ class MessageStream:
         return not (self._in_flight or self._to_repeat or any(self.queues))
 
     @property
+    def max_round_trip_s(self) -> float:
+        """The longest recent round-trip time."""
+        return self.window.round_trips.max
+
+    @property
     def incomplete_bytes(self) -> int:
         """The bytes that have arrived of messages that are not complete yet."""
         return sum(message.size - missing for message, missing in self._incomplete.values())

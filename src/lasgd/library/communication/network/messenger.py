@@ -294,7 +294,7 @@ class Messenger:
                 silent_s=now_s - peer.heard_s,
                 is_closed=peer.has_answered and not peer.heard_by_route,
                 stalled_s=now_s - peer.stream.progress_s,
-                max_round_trip_s=peer.stream.window.round_trips.max,
+                max_round_trip_s=peer.stream.max_round_trip_s,
                 keepalive_s=self._keepalive_s(peer),
             )
 
@@ -331,7 +331,7 @@ class Messenger:
 
     def _is_flushing(self, peer: _Peer) -> bool:
         """Returns whether `peer` has data to acknowledge, and is still likely to do so."""
-        limit_s = self._keepalive_s(peer) + STALE_S + 5 * peer.stream.window.round_trips.max
+        limit_s = self._keepalive_s(peer) + STALE_S + 5 * peer.stream.max_round_trip_s
         is_open = bool(peer.heard_by_route) or not peer.has_answered
         return is_open and not peer.stream.is_idle and time.perf_counter() - peer.heard_s < limit_s
 
@@ -532,7 +532,7 @@ class Messenger:
         direct = {
             route: heard_s for route, heard_s in peer.heard_by_route.items() if route != _RELAY
         }
-        since_s = now_s - self._keepalive_s(peer) - STALE_S - 3 * peer.stream.window.round_trips.max
+        since_s = now_s - self._keepalive_s(peer) - STALE_S - 3 * peer.stream.max_round_trip_s
         # The process with the smaller name keeps a working connection, and the other follows it to
         # where it was heard last. With both on one, TCP's acknowledgements can travel with data.
         if direct.get(peer.route, 0.0) > since_s and self.contact.name < peer.stream.peer:

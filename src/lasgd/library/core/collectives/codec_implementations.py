@@ -21,7 +21,7 @@ from lasgd.library.common import devices
 
 CPU_TILE_SIZE = 1 << 18
 GPU_TILE_SIZE = 1 << 25
-"""The elements that a codec processes at a time: few enough for a CPU's cache, and enough to save
+"""The elements that are processed at a time: few enough for a CPU's cache, and enough to save
 kernels."""
 MAX_BFLOAT16 = torch.finfo(torch.bfloat16).max
 """Larger float32 values are clamped, because they could be rounded to infinity."""

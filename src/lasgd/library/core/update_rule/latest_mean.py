@@ -13,14 +13,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lasgd.library.core.collectives.codec_implementations import tile_size
 from lasgd.library.core.tensors.flat_layout import ModelFragment
 from lasgd.library.core.tensors.fragment_views import FragmentViews
 from lasgd.library.core.update_rule.boost_preconditioner import BoostPreconditioner
-
-CPU_CHUNK_SIZE = 1 << 16
-GPU_CHUNK_SIZE = 1 << 25
-"""Elements per chunk when computing drift: small enough for a CPU's cache, large enough to save GPU
-kernel launches."""
 
 
 class LatestMean:
@@ -128,7 +124,7 @@ class LatestMean:
             for run, beta in _momentum_runs(momenta):
                 vectors = (mean[run], previous[run], views.residual_parameters[run])
                 # On a CPU, the update of a chunk stays in the cache, which saves two passes.
-                length = CPU_CHUNK_SIZE if mean.is_cpu else len(mean)
+                length = tile_size(mean) if mean.is_cpu else len(mean)
                 chunks = [vector.split(length) for vector in vectors]
                 for new, old, residual in zip(*chunks, strict=True):
                     update = torch.sub(new, old, out=views.sent[: len(new)])
@@ -168,7 +164,7 @@ class LatestMean:
         if not self.is_known(views):
             return math.nan
         latest = self._slice(views)
-        length = CPU_CHUNK_SIZE if latest.is_cpu else GPU_CHUNK_SIZE
+        length = tile_size(latest)
         scratch = latest.new_empty(min(length, views.parameter_end))
         # Chunks keep the scratch memory small. The sum stays a tensor, so a GPU synchronizes once.
         squares = 0.0

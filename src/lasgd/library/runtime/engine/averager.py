@@ -28,6 +28,7 @@ from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceResult,
     RoundPurpose,
 )
+from lasgd.library.core.collectives.codec_implementations import tile_size
 from lasgd.library.core.collectives.codecs import Codec
 from lasgd.library.core.collectives.compressed_all_reduce import (
     CompressedAllReduce,
@@ -46,8 +47,6 @@ SEQUENTIAL_SEGMENT_BYTES = 2**20
 """A compressed round is split into segments of at least this many bytes per peer. Between sites,
 that keeps the link busy. With Gloo, it limits the temporary memory."""
 
-CHECKSUM_ELEMENTS = 2**22
-"""The elements that are copied from a GPU at a time to compute their checksum."""
 
 MIN_BUFFER_BLOCK = 1024
 MAX_BUFFER_BLOCKS = 64
@@ -349,7 +348,7 @@ def _weights(header: Tensor) -> list[float]:
 def _crc32(values: Tensor) -> int:
     """Returns a checksum that detects accidental differences, several times as fast as SHA-256."""
     checksum = 0
-    for part in values.split(CHECKSUM_ELEMENTS):
+    for part in values.split(tile_size(values)):
         checksum = zlib.crc32(part.cpu().numpy().data, checksum)
     return checksum
 

@@ -38,11 +38,8 @@ from lasgd.library.runtime.engine.rounds import RoundExecutor
 from lasgd.library.runtime.lifecycle.component import BackgroundComponent
 from lasgd.library.runtime.membership.manager import MembershipManager
 
-LOOP_END_STEPS = 3
-"""At the end of the run, the final average waits this many steps for the training loop to end."""
-MIN_LOOP_END_S = 2.0
-MAX_LOOP_END_S = 5.0
-"""The limits of that wait."""
+LOOP_END_TIMEOUT_S = 5.0
+"""How long the final average waits for the training loop to end."""
 
 
 class Communicator(BackgroundComponent):
@@ -151,17 +148,10 @@ class Communicator(BackgroundComponent):
     def _wait_last_step(self) -> None:
         """Waits for the training loop to end, so that the final average includes its last step."""
         replica = self._context.replica
-        # The wait is short, because all ranks share it and this rank's script may be busy with
-        # something else. If it times out, the final average uses the latest copies of the model.
+        # The wait is short, because the other ranks must not time out while this rank's script is
+        # busy with something else. The final average then uses the latest copies of the model.
         replica.copy_schedule.request_all()
-        steps_s = LOOP_END_STEPS * replica.counters.step_s
-        timeout_s = min(max(steps_s, MIN_LOOP_END_S), MAX_LOOP_END_S)
-        self.has_loop_ended.wait(min(timeout_s, self._max_delay_s))
-
-    @property
-    def _max_delay_s(self) -> float:
-        """The longest delay of a round. The other ranks must not time out while they wait."""
-        return self._context.timeout_s / 3
+        self.has_loop_ended.wait(min(LOOP_END_TIMEOUT_S, self._context.timeout_s / 3))
 
     def _serve_blocking_rounds(self) -> None:
         """Runs the all-reduces that a baseline requests on the training thread, until it ends."""
