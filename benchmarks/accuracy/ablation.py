@@ -34,6 +34,7 @@ from typing import Any
 from unittest import mock
 
 import torch
+from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -66,10 +67,32 @@ ALL_CLUSTERS = CLUSTERS | {
 # One run, in a worker process
 
 
+def _regression_loss(
+    model: nn.Module, generator: torch.Generator, count: int, is_held_out: bool
+) -> torch.Tensor:
+    inputs, noise = torch.randn(2, count, 64, generator=generator)
+    return (model(inputs) - inputs - 0.3 * noise).square().sum(1).mean() / 2
+
+
+def _regression_optimizers(model: nn.Module, lr: float) -> list[torch.optim.Optimizer]:
+    return [torch.optim.SGD(model.parameters(), lr, momentum=0.9)]
+
+
+REGRESSION = Task(
+    partial(nn.Linear, 64, 64),
+    _regression_loss,
+    _regression_optimizers,
+    lr=0.05,
+    batch_size=32,
+    max_gradient_norm=None,
+)
+"""A linear model has a high curvature in all directions, which no development task has."""
+
+
 @functools.cache
 def _task(name: str, images: Path, is_quick: bool) -> Task:
     torch.set_num_threads(1)
-    task = find_task(name, images)
+    task = REGRESSION if name == "regression" else find_task(name, images)
     if is_quick:
         return replace(task, steps=QUICK_STEPS, batch_size=2, held_out_samples=20)
     return replace(task, steps=STEPS)
@@ -77,6 +100,8 @@ def _task(name: str, images: Path, is_quick: bool) -> Task:
 
 def _tuned_lr(task: str, cluster: Cluster) -> float:
     """Returns the learning rate of the development set's DDP run with the nearest total speed."""
+    if task == "regression":
+        return REGRESSION.lr
     prefix = f"{task} | DDP "
     lrs = {}
     for name, run in read_results()["development_set"]["figures"]["runs"].items():

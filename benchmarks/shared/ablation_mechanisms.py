@@ -9,6 +9,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from lasgd.library.core.weighting.speed_weighting import SpeedWeighting
+
 CORE = "lasgd.library.core."
 BOOST = CORE + "update_rule.boost_preconditioner"
 CONTROLLER = CORE + "collectives.communication_controller"
@@ -87,7 +89,7 @@ MECHANISMS = {
     ),
     "damping of a boost that oscillates": Mechanism(
         {f"{BOOST}.STEADY_FLIP_RATE": 100.0, f"{BOOST}.MAX_FLIP_RATE": 101.0},
-        ["convnet | 8 ranks, D = 19", "convnet | 16 ranks, D = 19"],
+        ["convnet | 8 ranks, D = 19", "convnet | 16 ranks, D = 19", "regression | 8 ranks, D = 19"],
         [f"{BOOST}.SignFlipCounter", f"{BOOST}.max_steadiness", f"{BOOST}._Batch.sample"],
     ),
     "the boost's whitening: a damping of 1 instead of 0.01": Mechanism(
@@ -112,6 +114,14 @@ MECHANISMS = {
     "the limit of 1.25 on steps without outer momentum": Mechanism(
         {f"{SPEEDS}.MAX_LR_SCALE_WITHOUT_MOMENTUM": math.inf},
         ["convnet-plain | 1, and 3 at 0.5", "convnet-plain | 1, and 7 at 0.4"],
+    ),
+    "another rule for speeds without outer momentum": Mechanism(
+        {f"{CORE}run_state.run_state.SpeedWeighting": lambda is_enabled, _: SpeedWeighting(True)},
+        [f"convnet-plain | {UNEQUAL}", f"convnet-plain | {VERY_UNEQUAL}"],
+    ),
+    "one fragment on a fast link without outer momentum": Mechanism(
+        {f"{CONTROLLER}.fewest_fragments": lambda *_: 4},
+        ["convnet-plain | 4 ranks", f"convnet-plain | {UNEQUAL}"],
     ),
     "the least weight of a rank": Mechanism(
         {f"{SPEEDS}.MIN_TOTAL_WEIGHT": 1e-6},
