@@ -58,6 +58,7 @@ ALL_CLUSTERS = CLUSTERS | {
     "2 ranks, with a pause": Cluster((1, 1), pause_steps=150),
     "4 ranks, D = 19": Cluster((1,) * 4, 19),
     "4 ranks, D = 4,000": Cluster((1,) * 4, 4000),
+    "2 ranks, D = 1,600, high latency": Cluster((1, 1), 1600, latency_steps=4),
     "8 ranks, D = 19": Cluster((1,) * 8, 19),
     "8 ranks, D = 400": Cluster((1,) * 8, 400),
     "16 ranks, D = 19": Cluster((1,) * 16, 19),
@@ -74,8 +75,10 @@ def _regression_loss(
     return (model(inputs) - inputs - 0.3 * noise).square().sum(1).mean() / 2
 
 
-def _regression_optimizers(model: nn.Module, lr: float) -> list[torch.optim.Optimizer]:
-    return [torch.optim.SGD(model.parameters(), lr, momentum=0.9)]
+def _regression_optimizers(
+    model: nn.Module, lr: float, momentum: float = 0.9
+) -> list[torch.optim.Optimizer]:
+    return [torch.optim.SGD(model.parameters(), lr, momentum)]
 
 
 REGRESSION = Task(
@@ -88,11 +91,19 @@ REGRESSION = Task(
 )
 """A linear model has a high curvature in all directions, which no development task has."""
 
+OWN_TASKS = {
+    "regression": REGRESSION,
+    "regression-plain": replace(
+        REGRESSION, optimizers=partial(_regression_optimizers, momentum=0.0), lr=0.5
+    ),
+}
+"""Both have the same effective learning rate, at which one machine is stable."""
+
 
 @functools.cache
 def _task(name: str, images: Path, is_quick: bool) -> Task:
     torch.set_num_threads(1)
-    task = REGRESSION if name == "regression" else find_task(name, images)
+    task = OWN_TASKS.get(name) or find_task(name, images)
     if is_quick:
         return replace(task, steps=QUICK_STEPS, batch_size=2, held_out_samples=20)
     return replace(task, steps=STEPS)
@@ -100,8 +111,8 @@ def _task(name: str, images: Path, is_quick: bool) -> Task:
 
 def _tuned_lr(task: str, cluster: Cluster) -> float:
     """Returns the learning rate of the development set's DDP run with the nearest total speed."""
-    if task == "regression":
-        return REGRESSION.lr
+    if task in OWN_TASKS:
+        return OWN_TASKS[task].lr
     prefix = f"{task} | DDP "
     lrs = {}
     for name, run in read_results()["development_set"]["figures"]["runs"].items():

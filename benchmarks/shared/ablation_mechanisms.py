@@ -109,15 +109,27 @@ MECHANISMS = {
     ),
     "squared weights without outer momentum": Mechanism(
         {f"{SPEEDS}.SpeedWeighting._weight_at": lambda self, speed: max(self._min_weight, speed)},
-        [f"convnet-plain | {UNEQUAL}", f"convnet-plain | {VERY_UNEQUAL}"],
+        [
+            f"convnet-plain | {UNEQUAL}",
+            f"convnet-plain | {VERY_UNEQUAL}",
+            f"regression-plain | {UNEQUAL}",
+        ],
     ),
     "the limit of 1.25 on steps without outer momentum": Mechanism(
         {f"{SPEEDS}.MAX_LR_SCALE_WITHOUT_MOMENTUM": math.inf},
-        ["convnet-plain | 1, and 3 at 0.5", "convnet-plain | 1, and 7 at 0.4"],
+        [
+            "convnet-plain | 1, and 3 at 0.5",
+            "convnet-plain | 1, and 7 at 0.4",
+            "regression-plain | 1, and 7 at 0.4",
+        ],
     ),
     "another rule for speeds without outer momentum": Mechanism(
         {f"{CORE}run_state.run_state.SpeedWeighting": lambda is_enabled, _: SpeedWeighting(True)},
-        [f"convnet-plain | {UNEQUAL}", f"convnet-plain | {VERY_UNEQUAL}"],
+        [
+            f"convnet-plain | {UNEQUAL}",
+            f"convnet-plain | {VERY_UNEQUAL}",
+            f"regression-plain | {UNEQUAL}",
+        ],
     ),
     "one fragment on a fast link without outer momentum": Mechanism(
         {f"{CONTROLLER}.fewest_fragments": lambda *_: 4},
@@ -182,11 +194,17 @@ MECHANISMS = {
     ),
     "decay of unsent progress": Mechanism(
         {f"{FORMAT}.UNSENT_LIFETIME_STEPS": math.inf},
-        ["gpt | 4 ranks, D = 400", "convnet | 4 ranks, D = 400"],
+        ["gpt | 4 ranks, D = 400", "convnet | 4 ranks, D = 400", "words | 4 ranks, D = 4,000"],
         [f"{FORMAT}.RoundFormat.decay.fget"],
     ),
     "the limit of that decay": Mechanism(
         {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
-        ["words | 4 ranks, D = 4,000", "transformer | 4 ranks, D = 4,000"],
+        [
+            "words | 4 ranks, D = 4,000",
+            "transformer | 4 ranks, D = 4,000",
+            "convnet | 4 ranks, D = 4,000",
+            "transformer | 2 ranks, D = 1,600, high latency",
+            "convnet | 2 ranks, D = 1,600, high latency",
+        ],
     ),
 }

@@ -17,6 +17,8 @@ class Cluster:
     """Whether the ranks have the speeds in reverse order during the second half of the run."""
     pause_steps: int = 0
     """The last rank pauses this long in the middle of the run, as if it evaluated the model."""
+    latency_steps: float = 0.0
+    """The time that each message takes in addition, in local steps of the fastest rank."""
 
 
 def _on_thin_links(name: str, cluster: Cluster) -> dict[str, Cluster]:

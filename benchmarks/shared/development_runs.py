@@ -120,7 +120,11 @@ def train_loops(
         registry.find("lasgd", settings),
         ranks,
         _StepTimes(cluster, task.steps * STEP_S, seed),
-        NetworkModel(ranks, all_reduced_bytes / (cluster.delay * STEP_S)),
+        NetworkModel(
+            ranks,
+            all_reduced_bytes / (cluster.delay * STEP_S),
+            latency_s=cluster.latency_steps * STEP_S,
+        ),
         vector,
         samples=round(task.steps * task.batch_size * sum(cluster.speeds)),
         batch_size=task.batch_size,

@@ -82,7 +82,7 @@ def train_timed(
         replica = Replica(
             loop.model,
             counters,
-            simulation.initial_fragments,
+            simulation.num_fragments,
             keeps_mean=simulation.algorithm.keeps_mean,
             hooks=optimizer_hooks(loop.optimizers, counters),
         )

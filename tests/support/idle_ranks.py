@@ -32,7 +32,7 @@ def idle_replica(rank: int, elements: int = 10, fragments: int = 1, **options) -
 
 def simulate(config: SimulationConfig, record=None) -> SimulatedCluster:
     """Runs a simulation whose batch size is 1, and returns its cluster."""
-    options = {"fragments": config.initial_fragments, "keeps_mean": config.algorithm.keeps_mean}
+    options = {"fragments": config.num_fragments, "keeps_mean": config.algorithm.keeps_mean}
     elements = config.vector.elements
     replicas = [idle_replica(rank, elements, **options) for rank in range(config.ranks)]
     cluster, _ = build_cluster(config, replicas, [Idle()] * config.ranks, record=record)

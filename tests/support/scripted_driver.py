@@ -70,7 +70,6 @@ class Ranks:
         """What each communicator asks for; None where it has finished."""
         self.sent: list[Tensor] = []
         """Copies of the contributions of the round on its way."""
-        self.round_parts = 0
         self.faults: list[tuple[int, Exception]] = []
         self.trace: list[tuple] = []
 
@@ -111,7 +110,6 @@ class Ranks:
             if isinstance(self.pending[rank], WaitNextRound):
                 self._answer(rank, None)
         assert all(isinstance(asked, AllReduceMean) for asked in self.pending), self.pending
-        self.round_parts = len(self.replicas[0].fragments)
         self.sent = [asked.sent.values.clone() for asked in self.pending]
         self.trace.append(("begin", [s.tolist() for s in self.sent]))
 
@@ -129,7 +127,7 @@ class Ranks:
                     c.weight,
                     self.replicas[rank].health,
                     round_s,
-                    self.round_parts,
+                    is_typical=True,
                 ),
             )
             for rank, c in enumerate(contributions)

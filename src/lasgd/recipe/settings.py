@@ -96,8 +96,8 @@ class TrainSettings(BaseModel):
     """Wire format (compression) of lasgd's averages, such as fp32, int8 or sparse. `auto` follows
     the link."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
-    """Number of fragments to split the model into; lasgd averages one per round. `auto` picks 1 to
-    20 by timing."""
+    """Number of fragments to split the model into; lasgd averages one per round. `auto` usually
+    means 4."""
     steps_per_round: Annotated[float, Field(gt=0, le=1e6)] = 1.0
     """Local steps between averaging rounds. lasgd counts those of the fastest ranks and waits at
     most 30 s."""

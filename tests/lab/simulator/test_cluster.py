@@ -156,13 +156,6 @@ def test_fragments_shorten_a_round_by_their_share():
     assert {round(end - begin, 9) for begin, end in run.of(0, "round")} == {1.0}
 
 
-def test_auto_finds_the_fragments_that_the_network_asks_for():
-    run = Run(
-        "lasgd", timed(2, elements=1000), 1.0, 6.0, samples=400, vector_bytes=4000, fragments="auto"
-    )
-    assert run.run_states[0].fragments == 6
-
-
 def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
     def quits(replica, run_state):
         if replica is replicas[1]:

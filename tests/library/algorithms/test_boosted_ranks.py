@@ -92,7 +92,7 @@ def test_ranks_that_share_one_mean_get_what_each_would_work_out_whoever_comes_fi
         if round_ % 3:
             sharing.reverse()
         for replica in (alone, *sharing):
-            fragment = replica.next_fragment(2)
+            fragment = replica.next_fragment()
             mean = AllReduceResult(values.clone()) if replica is alone else shared
             replica.correct(fragment, replica.snapshot(fragment), mean, momentum=0.8, boost=3.0)
             replica.merge()

@@ -195,18 +195,6 @@ def test_a_large_fragment_is_measured_chunk_by_chunk(monkeypatch):
     assert ranks.replicas[1].health is Health.DIVERGED
 
 
-def test_it_is_found_in_a_fragment_that_has_just_been_cut_out_of_others_too():
-    ranks = started(fragments=4)
-    for run_state in ranks.run_states:
-        run_state.round_format.controller.fragments = 8
-    for _ in range(5):
-        ranks.round()
-    move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
-    ranks.round()
-    assert len(ranks.replicas[1].fragments) == 8
-    assert ranks.replicas[1].health is Health.DIVERGED
-
-
 def test_a_rank_whose_steps_are_larger_from_now_on_recovers_once():
     ranks = started()
     for _ in range(8):

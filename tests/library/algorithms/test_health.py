@@ -127,37 +127,6 @@ def test_a_rank_that_becomes_unhealthy_at_the_very_end_takes_the_others_average(
     assert vector(ranks.models[0]).tolist() == [3.0, 3.0, 4.0, 4.0]
 
 
-@pytest.mark.parametrize("to", [1, 2, 6])
-def test_a_repartition_while_a_rank_recovers_makes_it_take_a_whole_new_cycle(to):
-    ranks = three(3)
-    ranks.round()
-    spoil(ranks, 1, at=3)
-    for run_state in ranks.run_states:
-        run_state.round_format.controller.fragments = to
-    for _ in range(2 + 2 * to):
-        ranks.round()
-        ranks.boundary()
-    assert torch.isfinite(vector(ranks.models[1])).all()
-    assert torch.allclose(vector(ranks.models[0]), vector(ranks.models[1]))
-    assert not ranks.replicas[1].is_recovering
-
-
-def test_a_repartition_before_the_recovered_rank_has_applied_anything_loses_nothing():
-    ranks = three(2)
-    spoil(ranks, 1)
-    ranks.cycle()  # adopted, but rank 1 is in the middle of a long step
-    for run_state in ranks.run_states:
-        run_state.round_format.controller.fragments = 3
-    ranks.round()
-    recovered = []
-    ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
-    ranks.cycle()
-    ranks.boundary()
-    assert recovered == [True]
-    assert torch.isfinite(vector(ranks.models[1])).all()
-    assert torch.allclose(vector(ranks.models[0]), vector(ranks.models[1]))
-
-
 def test_a_failed_round_leaves_the_unhealthy_rank_waiting_for_the_fragment_it_missed():
     ranks = three(2)
     spoil(ranks, 1)

@@ -197,7 +197,6 @@ moves = st.lists(
         st.tuples(st.just("begin"), st.just(0), st.just(0)),
         st.tuples(st.just("deliver"), st.just(0), st.just(0)),
         st.tuples(st.just("fail"), st.just(0), st.just(0)),
-        st.tuples(st.just("recut"), st.integers(1, 7), st.just(0)),
     ),
     max_size=40,
 )
@@ -217,15 +216,12 @@ def play(ranks: Ranks, schedule, check) -> None:
         elif what in ("deliver", "fail") and under_way:
             ranks.deliver() if what == "deliver" else ranks.fail(PeerError("planned"))
             under_way = False
-        elif what == "recut":
-            for run_state in ranks.run_states:
-                run_state.round_format.controller.fragments = number
         check()
 
 
 @settings(max_examples=80, deadline=None)
 @given(moves)
-def test_no_schedule_of_steps_rounds_failures_and_repartitions_creates_or_destroys_anything(
+def test_no_schedule_of_steps_rounds_and_failures_creates_or_destroys_anything(
     schedule,
 ):
     # float64 and values that are multiples of a power of two: exact but for the mean's division by

@@ -99,7 +99,7 @@ def replica_with(values: list[float], fragments: int = 1) -> Replica:
 def corrected(replica: Replica, means: list[float], fragments: int = 1) -> None:
     """One cycle, whose means are given; all is applied."""
     for _ in range(fragments):
-        fragment = replica.next_fragment(fragments)
+        fragment = replica.next_fragment()
         sent = replica.snapshot(fragment)
         mean = torch.tensor(means, dtype=torch.float64)[fragment.begin : fragment.end]
         replica.correct(fragment, sent, AllReduceResult(mean), 0.5)
@@ -152,16 +152,15 @@ def test_momentum_of_both_that_nobody_means_is_refused():
     registry.find("diloco").check_momentum(0.9)
 
 
-def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_repartitioned():
+def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum():
     draw = torch.Generator().manual_seed(0)
     alone, sharing = replica_with([0.0] * 6, fragments=2), replica_with([0.0] * 6, fragments=2)
     made = sharing.store.share_mean()
-    for cycle in range(12):
-        fragments = 2 if cycle < 5 else 3
-        for _ in range(fragments):
+    for _ in range(12):
+        for _ in range(2):
             means = torch.randn(6, generator=draw, dtype=torch.float64)
             for replica in (alone, sharing):
-                fragment = replica.next_fragment(fragments)
+                fragment = replica.next_fragment()
                 sent = replica.snapshot(fragment)
                 part = slice(fragment.begin, fragment.end)
                 if replica is sharing:
@@ -172,5 +171,5 @@ def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum_also_when_
                     replica.correct(fragment, sent, AllReduceResult(means[part].clone()), 0.5)
                 replica.merge()
         assert x_of(sharing) == x_of(alone)
-        assert torch.equal(sharing.latest_mean.view(), alone.latest_mean.view())
+        assert torch.equal(sharing.latest_mean.values, alone.latest_mean.values)
     assert any(abs(value) > 0.1 for value in x_of(alone))

@@ -116,12 +116,12 @@ def test_a_false_reservation_does_not_divide_epochs_for_ever(monkeypatch):
 
 
 def test_the_state_of_a_controller_cannot_replace_settings_or_methods():
-    controller = CommunicationController("auto", "auto", 1, 1000, 4)
+    controller = CommunicationController("auto", 4, 1000, 4)
     before = set(vars(controller))
     controller.load_state_dict(
-        controller.state_dict() | {"record": 0, "_elements": 0, "fragments": 3}
+        controller.state_dict() | {"record": 0, "_elements": 0, "index_bits": 5}
     )
-    assert (set(vars(controller)), controller._elements, controller.fragments) == (before, 1000, 3)
+    assert (set(vars(controller)), controller._elements, controller.index_bits) == (before, 1000, 5)
 
 
 def test_the_store_does_not_multiply_a_value_in_one_reply():

@@ -654,7 +654,7 @@ def test_attach_sees_to_the_least_number_of_fragments_that_momentum_of_the_mean_
     with averaging:
         while averaging.runtime.run_state.round < 12:
             train_step(model, optimizer, 0)
-        assert averaging.runtime.run_state.fragments >= MIN_FRAGMENTS
+        assert averaging.stats().fragments == MIN_FRAGMENTS
         averaging.close()
 
 

@@ -47,7 +47,7 @@ def few_windows() -> Any:
 
 
 def new_run_state(has_schedule: bool) -> SharedRunState:
-    run_state = SharedRunState(2, 10_000, fragments="auto", wire="auto", model_size=(10**6, 4))
+    run_state = SharedRunState(2, 10_000, fragments=4, wire="auto", model_size=(10**6, 4))
     if has_schedule:
         schedule = SampleSchedule(DATASET, (100, 1), 10_000, {0: (4, 1.0), 1: (4, 1.0)})
         run_state.share_dataset(schedule)
@@ -61,7 +61,7 @@ def honest_row(number: int, has_schedule: bool) -> list[float]:
     row = [0.0] * HEADER_COLUMNS
     row[RankStatusField.SAMPLES], row[RankStatusField.LOCAL_STEPS] = 4 * number, number
     row[RankStatusField.STEP_S], row[RankStatusField.ROUND_S] = 0.1, 0.25
-    row[RankStatusField.FRAGMENTS], row[RankStatusField.WEIGHT] = 4, 1
+    row[RankStatusField.IS_TYPICAL], row[RankStatusField.WEIGHT] = 1, 1
     row[RankStatusField.ELAPSED_S] = number / 8
     if has_schedule:
         report = SamplerReport(trained=4, reserved=12, batch_size=4, step_s=0.1)
@@ -72,7 +72,7 @@ def honest_row(number: int, has_schedule: bool) -> list[float]:
 def run_round(run_state: SharedRunState, table: np.ndarray) -> None:
     """Applies a status table, and reads what a rank derives from the result."""
     run_state.agree(AllReduceResult(None, torch.from_numpy(table)))
-    assert run_state.pause_s >= 0 and run_state.fragments >= 1
+    assert run_state.pause_s >= 0
     assert any(run_state.round_format.owners)
     if run_state.sample_schedule is not None:
         run_state.sample_schedule.extended(0, 8)
@@ -140,7 +140,7 @@ def member_status_seeds() -> list[bytes]:
         run_state.set_members((1, 2), some_lack_mean=True)
         status = asdict(MemberSyncState(rank=1, generation="g", round=rounds))
         state = encode(run_state.state_dict())
-        report = MemberReport(status, (4, 1), 0, ["bias"], False)
+        report = MemberReport(status, 1, 0, ["bias"], False)
         seeds.append(sequence(encode(report), state))
     return seeds
 

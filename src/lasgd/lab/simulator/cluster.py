@@ -321,15 +321,12 @@ class SimulatedCluster:
             sent.weight,
             replica.health,
             coroutine.round_s,
-            coroutine.round_fragments,
+            coroutine.is_round_typical,
         )
         self._header.numpy()[coroutine.index] = row
         coroutine.request = request
         coroutine.joined_s = now_s
-        if sent.purpose is RoundPurpose.ORDINARY:
-            coroutine.round_fragments = len(replica.fragments)
-        else:
-            coroutine.round_fragments = 0
+        coroutine.is_round_typical = sent.purpose is RoundPurpose.ORDINARY
         if request.exact and coroutine.is_compute:
             self._stop_training(coroutine)
         if sent.is_gradient:

@@ -97,7 +97,7 @@ class RankCoroutine:
     async_result: AllReduceResult | None = None
     arrived_s: float | None = None  # when the latest all-reduce finished
     round_s: float = 0.0
-    round_fragments: int = 0
+    is_round_typical: bool = False
     # Point-to-point messages
     inbox: deque[ReceivedMessage] | None = None
     pending_receive: Receive | None = None

@@ -177,7 +177,7 @@ class SimulatedRun:
         return Replica(
             trainer.model,
             counters,
-            self._simulation.initial_fragments,
+            self._simulation.num_fragments,
             keeps_mean=self._simulation.algorithm.keeps_mean,
             hooks=optimizer_hooks([trainer.optimizer], counters),
         )

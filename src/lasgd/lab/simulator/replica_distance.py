@@ -14,7 +14,7 @@ def shared_model(replicas: Sequence[Any]) -> Tensor:
     """Returns the vector to evaluate, (D,). It is valid until the simulation continues."""
     latest = replicas[0].latest_mean
     # The mean of the replicas would also hold progress that compression has not sent yet.
-    if latest is not None and latest.view() is not None:
+    if latest is not None and latest.is_complete:
         return latest.values
     return mean_replica(replicas)
 

@@ -65,9 +65,9 @@ class SimulationConfig:
     """The `adapt_steps` of `attach`. If it is set, optimizers need `adapt_optimizers`."""
 
     @property
-    def initial_fragments(self) -> int:
-        """The number of fragments into which the parameters are split at the start of the run."""
-        return self.algorithm.initial_fragments(self.fragments)
+    def num_fragments(self) -> int:
+        """The number of fragments into which the parameters are split."""
+        return self.algorithm.fragments(self.fragments, self.vector.elements)
 
 
 def build_cluster(
@@ -91,8 +91,7 @@ def build_cluster(
             samples=simulation.samples,
             seconds=simulation.seconds,
             steps_per_round=simulation.steps_per_round,
-            fragments=algorithm.fragments(simulation.fragments),
-            min_fragments=algorithm.min_fragments,
+            fragments=simulation.num_fragments,
             wire=algorithm.wire(simulation.wire),
             model_size=(simulation.vector.elements, simulation.vector.element_bytes),
             weights_by_speed=simulation.adapts_steps and algorithm.supports_outer_momentum,

@@ -114,8 +114,8 @@ def communicate(
 ) -> Requests:
     """Runs rounds in the background until the run ends, and then makes all replicas identical."""
     # `run_state` holds the schedule that the ranks have agreed on: the time and kind of the next
-    # round, the number of fragments and the end. All ranks therefore take the same branch in every
-    # round, and their all-reduces match.
+    # round, and the end. All ranks therefore take the same branch in every round, and their
+    # all-reduces match.
     while run_state.end is None:
         response = yield WaitNextRound(run_state.pause_s)
         if isinstance(response, StopResponse):
@@ -133,7 +133,7 @@ def average_fragment(
     replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
 ) -> Requests:
     """Runs one round on the next fragment: snapshot, average and correct."""
-    fragment = replica.next_fragment(run_state.fragments)
+    fragment = replica.next_fragment()
 
     # Outer momentum would also amplify the masks or clamps that a script keeps applying.
     momentum = 0.0 if run_state.writes.are_recurring else settings.outer_momentum

@@ -23,7 +23,7 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Alternates a fixed number of local steps with a blocking average of the whole model."""
     while run_state.end is None:
         yield from local_steps(run_state.local_steps_between_rounds)
-        fragment = replica.next_fragment(1)
+        fragment = replica.next_fragment()
         sent = replica.snapshot(fragment)
         outcome = yield AllReduceMean(sent)
         run_state.agree(outcome)

@@ -28,6 +28,7 @@ from lasgd.library.algorithms import (
 )
 from lasgd.library.common.errors import ConfigurationError, unknown_name_error
 from lasgd.library.core.collectives.algorithm_requests import Requests
+from lasgd.library.core.collectives.communication_controller import MIN_SPARSE_ELEMENTS
 from lasgd.library.core.update_rule.outer_momentum import (
     MAX_LOCAL_MOMENTUM,
     MIN_FRAGMENTS,
@@ -82,14 +83,16 @@ class Algorithm:
     """True if ranks exchange updates point-to-point, and all-reduce only the header and the final
     average."""
 
-    def fragments(self, requested: int | Literal["auto"]) -> int | Literal["auto"]:
-        """Returns the `requested` number of fragments, or 1 if the algorithm has no fragments."""
-        return requested if self.supports_fragments else 1
-
-    def initial_fragments(self, requested: int | Literal["auto"]) -> int:
-        """Returns the number of fragments that a run begins with."""
-        count = self.fragments(requested)
-        return self.min_fragments if count == "auto" else count
+    def fragments(self, requested: int | Literal["auto"], elements: int) -> int:
+        """Returns the number of fragments for a model with so many averaged `elements`."""
+        if not self.supports_fragments:
+            return 1
+        if requested != "auto":
+            return requested
+        # Fragments save memory, and bits of the sparse format. A tiny model needs neither.
+        if self.keeps_mean or elements >= MIN_SPARSE_ELEMENTS:
+            return MIN_FRAGMENTS
+        return 1
 
     def wire(self, requested: str) -> str:
         """Returns the `requested` wire format. Without compression, "auto" means "fp32".
@@ -143,11 +146,6 @@ class Algorithm:
     def boost(self) -> BoostStrength:
         """The configured strength of the boost (see lasgd.py); 0 if there is none."""
         return getattr(self.settings, "boost", 0.0)
-
-    @property
-    def min_fragments(self) -> int:
-        """The number of fragments that `fragments="auto"` begins with and never goes below."""
-        return MIN_FRAGMENTS if self.keeps_mean else 1
 
     @property
     def is_synchronous(self) -> bool:

@@ -13,7 +13,8 @@ from lasgd.library.communication.transport.base import TransportFactory
 from lasgd.library.communication.transport.selection import TRANSPORTS, TransportSelector
 from lasgd.library.config.checks import check_integers, check_range
 from lasgd.library.core.collectives.codecs import check_wire
-from lasgd.library.core.collectives.communication_controller import FRAGMENT_LIMIT
+
+MAX_FRAGMENTS = 2**12
 
 MIN_TIMEOUT_S = 1e-3
 MAX_TIMEOUT_S = 30 * 24 * 3600.0
@@ -34,8 +35,8 @@ class AveragingConfig:
     """The format in which "lasgd" sends averages, such as "fp32", "int8" or "sparse". "auto"
     follows the link. `WIRE_FORMATS` in core/collectives/codecs.py lists them all."""
     fragments: int | Literal["auto"] = "auto"
-    """The number of slices of the model, of which each round averages one. "auto" chooses up to 20
-    to suit the link."""
+    """The number of slices of the model, of which each round averages one. "auto" means 4, or 1
+    for a tiny model without outer momentum."""
     steps_per_round: float = 1.0
     """The minimum number of local steps of the fastest ranks between two rounds. Rounds are at most
     30 s apart. Raise it if rounds take too much CPU time from a large model on a CPU."""
@@ -74,8 +75,8 @@ class AveragingConfig:
         check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
         check_wire(self.wire)
 
-        is_count = type(self.fragments) is int and 1 <= self.fragments <= FRAGMENT_LIMIT
-        expected = f"'auto' or an integer from 1 to {FRAGMENT_LIMIT:,}"
+        is_count = type(self.fragments) is int and 1 <= self.fragments <= MAX_FRAGMENTS
+        expected = f"'auto' or an integer from 1 to {MAX_FRAGMENTS:,}"
         self._check("fragments", is_count or self.fragments == "auto", expected)
 
         is_place = self.averages_on in ("auto", "device", "host")

@@ -12,7 +12,7 @@ import contextlib
 import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -21,7 +21,6 @@ from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import PeerError
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.collectives.communication_controller import MAX_UNDIVIDED_ELEMENTS
 from lasgd.library.core.replica.replica import Replica
 from lasgd.library.core.replica.replica_hooks import ReplicaHooks
 from lasgd.library.core.replica.write_detector import WriteDetector
@@ -48,8 +47,9 @@ from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
 ROUND_TIMEOUT_S = 60.0
 MIN_RANKS_FOR_MOMENTUM = 3
 """Outer momentum gains nothing with two ranks, and what it holds is lost when a generation ends."""
+MAX_UNDIVIDED_ELEMENTS = 2**22
 SHORT_STEP_S = 1.0
-"""With shorter steps, a small model is averaged as a whole in every fourth step, instead of a
+"""With shorter steps, a smaller model is averaged as a whole in every fourth step, instead of a
 quarter in each. That is as often, and saves three quarters of the rounds' fixed costs."""
 WARMUP_STEPS = 50
 """The learning rate of a shortened program rises to that of the joint batch within its first steps.
@@ -136,14 +136,12 @@ class GenerationAveraging:
     def _create_context(self, layout: FlatLayout, momentum: float) -> RankContext:
         config = AveragingConfig()
         is_whole = layout.size <= MAX_UNDIVIDED_ELEMENTS and self._settings.step_s < SHORT_STEP_S
-        first_fragments = 1 if is_whole else MIN_FRAGMENTS
-        fragments: int | Literal["auto"] = 1 if is_whole else "auto"
+        fragments = 1 if is_whole else MIN_FRAGMENTS
         run_state = SharedRunState(
             self._group.world_size,
             UNLIMITED_SAMPLES,
-            steps_per_round=MIN_FRAGMENTS / first_fragments,
+            steps_per_round=MIN_FRAGMENTS / fragments,
             fragments=fragments,
-            min_fragments=first_fragments,
             wire="auto",
             model_size=(layout.size, layout.dtype.itemsize),
             is_local=True,  # the link has just carried the whole model, so it needs no probing
@@ -159,11 +157,11 @@ class GenerationAveraging:
             training_stage=object,
         )
         has_trained = self._settings.first_step > 0
-        on_host = should_offload(layout, config.averages_on, first_fragments, has_trained)
+        on_host = should_offload(layout, config.averages_on, fragments, has_trained)
         replica = Replica(
             layout,
             RankCounters(batch_size=1, rank=self._group.rank),
-            first_fragments,
+            fragments,
             keeps_mean=True,
             averages_on_host=on_host,
             sends_from_device=True,

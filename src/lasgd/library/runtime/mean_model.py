@@ -140,7 +140,7 @@ class MeanModelProvider:
         """Waits until every fragment has a mean, or the rounds have ended. Raises PeerError."""
         context = self._context
         idle_timer = NoProgressTimeout(context.timeout_s, self._run_state.round)
-        while latest.view() is None:
+        while not latest.is_complete:
             has_ended = self._communicator.ended.wait(POLL_INTERVAL_S)
             self._poll()
             if has_ended:

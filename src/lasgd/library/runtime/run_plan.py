@@ -60,3 +60,8 @@ class RunPlan(RunArguments):
     """Receives the problems that do not end the run. Any thread may call it."""
     has_other_saver: bool
     """Whether a recorder saves the final model, even if the leader is lost."""
+
+    @property
+    def fragments(self) -> int:
+        """The number of fragments, of which a model with few rows may yield fewer."""
+        return self.algorithm.fragments(self.config.fragments, self.layout.size)

@@ -11,7 +11,6 @@ from torch import Tensor
 
 from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import detail_level
-from lasgd.library.core.collectives.communication_controller import fewest_fragments
 from lasgd.library.core.replica.replica import Replica
 from lasgd.library.core.replica.replica_hooks import ReplicaHooks, TensorTest
 from lasgd.library.core.run_state.run_state import SharedRunState
@@ -333,8 +332,7 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         seconds=plan.seconds,
         wire=config.wire,
         steps_per_round=config.steps_per_round,
-        fragments=plan.algorithm.fragments(config.fragments),
-        min_fragments=plan.algorithm.min_fragments,
+        fragments=plan.fragments,
         model_size=(plan.layout.size, plan.layout.dtype.itemsize),
         is_local=plan.group.is_local,
         members=plan.group.members,
@@ -346,17 +344,14 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
 
 def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:
     """Returns the replica. Its latest mean is the model, which must be equal on all ranks."""
-    algorithm = plan.algorithm
-    fragments = algorithm.fragments(plan.config.fragments)
-    if fragments == "auto":
-        fragments = fewest_fragments(algorithm.min_fragments, plan.layout.size)
+    fragments = plan.fragments
     on_host = should_offload(plan.layout, plan.config.averages_on, fragments, has_trained=False)
     replica_class = GradientSyncedReplica if plan.config.ddp else Replica
     return replica_class(
         plan.layout,
         RankCounters(plan.batch_size, plan.group.rank),
         fragments,
-        keeps_mean=algorithm.supports_fragments or plan.group.is_elastic,
+        keeps_mean=plan.algorithm.supports_fragments or plan.group.is_elastic,
         averages_on_host=on_host,
         sends_from_device=sends_from_device,
         hooks=hooks,

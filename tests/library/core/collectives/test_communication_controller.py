@@ -12,9 +12,7 @@ from lasgd.library.core.collectives.communication_controller import Communicatio
 
 
 class Link:
-    """Runs rounds as ranks do: a duration is reported a round late, and a fragment count applies
-    after a cycle.
-    """
+    """Runs rounds as ranks do: a duration is reported a round late."""
 
     def __init__(
         self,
@@ -22,11 +20,10 @@ class Link:
         noise: float = 0.1,
         seed: int = 0,
         wire: str = "auto",
-        min_fragments: int = 4,
     ):
-        self.controller = CommunicationController(wire, "auto", min_fragments, elements, 4)
+        self.controller = CommunicationController(wire, 4, elements, 4)
         self.controller.probe()
-        self._noise, self._random, self._index, self._previous = noise, random.Random(seed), 0, None
+        self._noise, self._random, self._previous = noise, random.Random(seed), None
         self.wires: list[str] = []
 
     def run(self, latency: float, transfer: float, rounds: int, burst: float = 0.0) -> list[float]:
@@ -36,13 +33,8 @@ class Link:
         """
         controller, durations, tokens = self.controller, [], burst
         for _ in range(rounds):
-            if not self._index:
-                self._fragments = controller.fragments
-            self._index, ratio = (
-                (self._index + 1) % self._fragments,
-                controller.size_ratio(controller.codec),
-            )
-            payload = transfer * ratio / self._fragments
+            ratio = controller.size_ratio(controller.codec)
+            payload = transfer * ratio / controller.fragments
             durations.append(
                 (latency + max(0.0, payload - tokens)) * self._random.lognormvariate(0, self._noise)
             )
@@ -55,7 +47,7 @@ class Link:
                 else max(0.0, 1 - durations[-1])
             )
             tokens = min(burst, max(0.0, tokens - payload) + pause)
-            self._previous = ratio, self._fragments, durations[-1]
+            self._previous = ratio, durations[-1]
         return durations
 
     def share(self, wire: str, rounds: int) -> float:
@@ -88,24 +80,6 @@ def test_on_a_slow_link_no_round_is_long_and_the_link_stays_busy(transfer):
     durations = Link().run(0.2, transfer, 300)
     assert max(durations) < 6
     assert 0.75 < statistics.median(durations) < 2.2
-
-
-@pytest.mark.parametrize(
-    ("elements", "min_fragments", "transfer", "fragments"),
-    [
-        (10**6, 4, 0.1, 4),
-        (10**6, 1, 45, 4),
-        (10**6, 1, 2000, 4),
-        (10**6, 1, 0.1, 1),
-        (10**8, 1, 0.1, 2),
-    ],
-)
-def test_only_a_small_model_without_outer_momentum_is_sent_whole_and_only_on_a_fast_link(
-    elements, min_fragments, transfer, fragments
-):
-    link = Link(elements, min_fragments=min_fragments, noise=0.0)
-    link.run(0.5, transfer, 50)
-    assert link.controller.fragments == fragments
 
 
 def test_at_high_latency_the_payload_takes_about_as_long_as_the_latency():
@@ -182,11 +156,11 @@ def test_a_membership_change_keeps_the_format_and_the_length_of_rounds(transfer,
 
 
 def test_a_joining_rank_takes_the_same_decisions():
-    link, copy = Link(), CommunicationController("auto", "auto", 4, 10**7, 4)
+    link, copy = Link(), CommunicationController("auto", 4, 10**7, 4)
     link.run(0.3, 400, 21)
     copy.load_state_dict(json.loads(json.dumps(link.controller.state_dict())))
     link.controller.forget_rounds()
     for steps in [1.0, 9.0, 9.0, 9.0, 0.1, 0.2] * 20:
         for each in (link.controller, copy):
-            each.record(each.size_ratio(each.codec), each.fragments, steps)
+            each.record(each.size_ratio(each.codec), steps)
         assert copy.state_dict() == link.controller.state_dict()

@@ -189,7 +189,7 @@ def test_a_buffer_whose_value_is_not_known_yet_is_not_averaged():
 @settings(max_examples=40, deadline=None)
 @given(
     st.lists(
-        st.tuples(st.sampled_from(["forward", "begin", "deliver", "recut"]), st.integers(0, 2)),
+        st.tuples(st.sampled_from(["forward", "begin", "deliver"]), st.integers(0, 2)),
         max_size=40,
     ),
     st.integers(0, 100),
@@ -213,9 +213,6 @@ def test_batchnorm_variance_is_never_negative(schedule, seed):
         elif what == "deliver" and under_way:
             ranks.deliver()
             under_way = False
-        elif what == "recut":
-            for run_state in ranks.run_states:
-                run_state.round_format.controller.fragments = rank + 1
         assert all((m.running_var >= 0).all() for m in models)
 
 
@@ -307,52 +304,6 @@ def test_staleness_does_not_grow_where_each_round_begins_before_the_last_mean_is
     assert (staleness.merges, staleness.mean_steps, staleness.max_steps) == (20, 2.0, 2)
 
 
-def test_a_repartition_counts_no_staleness_for_what_has_been_applied_already():
-    ranks = Ranks([Point([0.0] * 8), Point([2.0] * 8)], fragments=4)
-    for _ in range(8):
-        ranks.round()
-        ranks.boundary()
-    assert ranks.tallies[0].staleness.merges == 8
-    for run_state in ranks.run_states:
-        run_state.round_format.controller.fragments = 2
-    ranks.round()
-    ranks.boundary()
-    assert (ranks.tallies[0].staleness.merges, ranks.tallies[0].staleness.max_steps) == (9, 1)
-
-
-def test_a_repartition_joins_what_is_applied_and_what_is_not_without_applying_anything_twice():
-    ranks = Ranks([Point([0.0] * 4), Point([8.0] * 4)], fragments=2)
-    ranks.round()
-    ranks.boundary()  # the first half is applied, its residual is spent
-    ranks.round()  # the second half is not
-    for run_state in ranks.run_states:
-        run_state.round_format.controller.fragments = 1
-    total = ranks.sum_of_z()
-    ranks.begin_round()
-    assert [s.tolist() for s in ranks.sent] == [[4.0] * 4] * 2
-    assert torch.equal(ranks.sum_of_z(), total)
-    ranks.boundary()
-    assert [vector(m).tolist() for m in ranks.models] == [[4.0] * 4] * 2
-
-
-def test_a_repartition_sends_the_buffers_own_values_where_no_mean_is_to_be_applied():
-    models = [nn.BatchNorm1d(2) for _ in range(2)]
-    ranks = Ranks(models, fragments=2)  # parameters, then buffers
-    ranks.cycle()
-    ranks.boundary()
-    ranks.round()  # the parameters' mean is still to be applied
-    for model in models:
-        model.running_mean.fill_(5.0)  # a local forward pass
-    for replica in ranks.replicas:
-        replica.renew_copies()
-    ranks.begin_round()
-    ranks.fail(RuntimeError("lost"))
-    for run_state in ranks.run_states:
-        run_state.round_format.controller.fragments = 1
-    ranks.begin_round()
-    assert ranks.sent[0].tolist() == [1.0, 1.0, 0.0, 0.0, 5.0, 5.0, 1.0, 1.0]
-
-
 def test_a_merge_finds_the_lock_taken_and_applies_at_the_next_boundary_instead():
     # 1. A correction has arrived.
     # 2. The communicator holds the lock.
@@ -384,7 +335,7 @@ def test_no_round_allocates_after_the_first_cycle(fragments):
     mean = torch.zeros(replica.layout.size)
     with torch.profiler.profile(profile_memory=True) as profile:
         for _ in range(2 * fragments):
-            fragment = replica.next_fragment(fragments)
+            fragment = replica.next_fragment()
             sent = replica.snapshot(fragment)
             replica.correct(
                 fragment, sent, AllReduceResult(mean[fragment.begin : fragment.end], torch.zeros(1))
@@ -497,7 +448,7 @@ def test_a_parameter_that_is_renamed_after_attach_is_named_in_the_error():
     replica = Replica(model, RankCounters(1))
     torch.nn.utils.parametrizations.weight_norm(model)
     with pytest.raises(ConfigurationError, match="'weight' has been renamed or removed"):
-        replica.snapshot(replica.next_fragment(1))
+        replica.snapshot(replica.next_fragment())
 
 
 @pytest.mark.parametrize("fragments", [1, 3])
@@ -509,7 +460,7 @@ def test_a_parameter_that_changes_its_shape_is_named_in_the_error(fragments):
         ConfigurationError, match=r"'bias' has changed its shape .* from \(2,\) to \(8,\)"
     ):
         for _ in replica.fragments:
-            replica.snapshot(replica.next_fragment(fragments))
+            replica.snapshot(replica.next_fragment())
 
 
 # Gradients, for algorithms that average them
@@ -566,7 +517,7 @@ def test_a_failed_round_leaves_the_gradients_as_they_are():
 def test_an_adopted_average_is_applied_bit_for_bit_and_the_next_snapshot_is_of_the_replica_again():
     model = Point([0.1, 0.2, 0.3])
     replica = Replica(model, RankCounters(1))
-    fragment = replica.next_fragment(1)
+    fragment = replica.next_fragment()
     replica.snapshot(fragment)
     mean = torch.tensor([1 / 3, 2 / 3, 1.0])
     replica.final.adopt(fragment, AllReduceResult(mean, torch.empty(0)))

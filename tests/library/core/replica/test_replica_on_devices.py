@@ -102,8 +102,8 @@ class Rank:
         with self.replica.fences.side_stream():
             return self.averager.wait_mean(AllReduceMean(sent, exact=exact), header, 1.0)[0]
 
-    def round(self, fragments: int = 3) -> None:
-        fragment = self.replica.next_fragment(fragments)
+    def round(self) -> None:
+        fragment = self.replica.next_fragment()
         self.maybe_step()
         sent = self.replica.snapshot_of_copy(fragment, 0.5)
         self.maybe_step()
@@ -132,8 +132,8 @@ def lazy_device(monkeypatch):
 
 def train(rank: Rank) -> list[torch.Tensor]:
     """Returns the final weights."""
-    for index in range(18):
-        rank.round(fragments=3 if index < 12 else 2)
+    for _ in range(18):
+        rank.round()
     return [rank.finish()]
 
 

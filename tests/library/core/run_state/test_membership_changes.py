@@ -74,8 +74,7 @@ def test_a_joining_rank_draws_the_same_conclusions_as_the_others():
         return SharedRunState(
             2,
             samples=1000,
-            fragments="auto",
-            min_fragments=4,
+            fragments=4,
             wire="auto",
         )
 
@@ -124,7 +123,7 @@ def replica() -> Replica:
 
 def average(replica: Replica, mean: float) -> torch.Tensor:
     """One round whose mean is `mean` everywhere; returns what the rank has sent."""
-    fragment = replica.next_fragment(1)
+    fragment = replica.next_fragment()
     sent = replica.snapshot(fragment)
     was = sent.values.clone() * sent.weight
     replica.correct(fragment, sent, AllReduceResult(torch.full((3,), mean)))
@@ -153,7 +152,7 @@ def test_a_returning_rank_has_the_others_mean_and_what_it_has_learnt_alone(repli
 def test_what_it_learns_while_it_comes_back_is_kept_too(replica):
     average(replica, 1.0)
     replica.cycle.rejoin(replica.cycle.position, Health.RETURNING)
-    fragment = replica.next_fragment(1)
+    fragment = replica.next_fragment()
     sent = replica.snapshot(fragment)
     learn(replica, 0.25)
     replica.correct(fragment, sent, AllReduceResult(torch.full((3,), 2.0)))
@@ -178,7 +177,7 @@ def test_a_joining_rank_has_the_mean_and_a_clean_optimizer(replica):
 def test_the_jump_of_the_mean_is_no_momentum(health, replica):
     average(replica, 0.0)
     replica.cycle.rejoin(replica.cycle.position, health)
-    fragment = replica.next_fragment(1)
+    fragment = replica.next_fragment()
     sent = replica.snapshot(fragment)
     replica.correct(fragment, sent, AllReduceResult(torch.full((3,), 100.0)), momentum=0.9)
     replica.merge()
@@ -189,7 +188,7 @@ def test_what_a_rank_has_learnt_alone_counts_once_although_the_mean_has_momentum
     average(replica, 1.0)
     learn(replica, 8.0)
     replica.cycle.rejoin(replica.cycle.position, Health.RETURNING)
-    fragment = replica.next_fragment(1)
+    fragment = replica.next_fragment()
     sent = replica.snapshot(fragment)
     learn(replica, 8.0)
     replica.hand_over_all()

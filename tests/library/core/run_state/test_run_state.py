@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import random
 
 import pytest
 import torch
@@ -12,10 +11,6 @@ from hypothesis import strategies as st
 
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.collectives.algorithm_requests import AllReduceResult, FailedResponse
-from lasgd.library.core.collectives.communication_controller import (
-    MAX_FRAGMENTS,
-    CommunicationController,
-)
 from lasgd.library.core.run_state.round_pace import (
     INITIAL_ROUND_INTERVAL_S,
     MAX_ROUND_INTERVAL_S,
@@ -39,7 +34,6 @@ def agree(
     weights=None,
     unhealthy=(),
     round_s=0.0,
-    num_fragments=1,
 ) -> None:
     """One round: the headers' sum reaches every rank."""
     weights = weights or [1.0] * len(run_states)
@@ -47,7 +41,7 @@ def agree(
         own_header(
             run_state.members,
             rank,
-            full_row(tallies[rank], weights[rank], rank in unhealthy, round_s, num_fragments),
+            full_row(tallies[rank], weights[rank], rank in unhealthy, round_s, True),
         )
         for rank, run_state in enumerate(run_states)
     ]
@@ -205,174 +199,6 @@ def test_staleness_before_the_first_merge_is_zero():
     staleness.add(1)
     staleness.add(4)
     assert (staleness.mean_steps, staleness.max_steps) == (2.5, 4)
-
-
-# fragments="auto"
-
-
-class SimulatedLink:
-    """Rounds over a network where one of F fragments takes latency + bandwidth/F local steps, as
-    ranks run it: what is asked for takes effect when a cycle is complete, and a round tells how
-    long the one before it took.
-    """
-
-    def __init__(self, latency=0.0, bandwidth=0.0, noise=0.0, max_fragments=1000, seed=0, least=1):
-        self.latency = latency
-        self.bandwidth = bandwidth
-        self.noise = noise
-        self.max_fragments = max_fragments
-        self.run_state = SharedRunState(1, 10**9, fragments="auto", min_fragments=least)
-        self.num_fragments, self.cycle_position, self.latest = 1, -1, (0.0, 0)
-        self.random = random.Random(seed)
-        self.asked: list[int] = []
-
-    def run(self, rounds: int) -> int:
-        for _ in range(rounds):
-            self.cycle_position = (self.cycle_position + 1) % self.num_fragments
-            if self.cycle_position == 0:
-                self.num_fragments = min(self.run_state.fragments, self.max_fragments)
-            agree(
-                [self.run_state],
-                [counters(step_s=0.5)],
-                round_s=self.latest[0],
-                num_fragments=self.latest[1],
-            )
-            steps = (
-                self.latency + self.bandwidth / self.num_fragments
-            ) * self.random.lognormvariate(0, self.noise)
-            self.latest = (0.5 * steps, self.num_fragments)
-            self.asked.append(self.run_state.fragments)
-        return self.run_state.fragments
-
-    def changes(self) -> int:
-        return sum(a != b for a, b in zip(self.asked, self.asked[1:], strict=False))
-
-
-@pytest.mark.parametrize(
-    "delay, fragments", [(0.2, 1), (1.0, 1), (2.5, 3), (4.2, 5), (9.7, 10), (17, 17), (35, 20)]
-)
-def test_on_pure_bandwidth_the_fragments_are_the_delay_in_steps_rounded_up(delay, fragments):
-    wire = SimulatedLink(bandwidth=delay)
-    assert wire.run(60) == fragments
-    assert wire.changes() <= 1
-
-
-@pytest.mark.parametrize("latency", [0.5, 1.6, 3.3, 8.5])
-def test_on_pure_latency_the_vector_is_whole_again_once_cutting_has_won_nothing(latency):
-    wire = SimulatedLink(latency=latency)
-    assert wire.run(200) == 1
-    assert wire.changes() <= 2
-
-
-def age(fragments: int, latency: float, bandwidth: float) -> float:
-    """Mean age, in local steps, of what a rank knows of the others: rounds back to back, but one a
-    step at most.
-    """
-    round_steps = latency + bandwidth / fragments
-    return fragments * max(1.0, round_steps) / 2 + round_steps
-
-
-@pytest.mark.parametrize(
-    "latency, bandwidth", [(1, 9), (3, 3), (0.2, 6), (0.5, 4), (2, 15), (6, 1)]
-)
-def test_of_both_the_number_is_the_one_with_the_freshest_averages(latency, bandwidth):
-    wire = SimulatedLink(latency, bandwidth)
-    best = min(range(1, MAX_FRAGMENTS + 1), key=lambda f: age(f, latency, bandwidth))
-    assert abs(wire.run(200) - best) <= 1
-    assert age(wire.asked[-1], latency, bandwidth) <= 1.1 * age(best, latency, bandwidth)
-    assert wire.changes() <= 3
-
-
-@pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize(
-    "latency, bandwidth, least, most", [(0, 10, 6, 16), (0.5, 4, 3, 7), (4, 0, 1, 2)]
-)
-def test_noise_does_not_make_it_flap(latency, bandwidth, least, most, seed):
-    wire = SimulatedLink(latency, bandwidth, noise=0.2, seed=seed)
-    wire.run(600)
-    assert wire.changes() <= 4
-    late = wire.asked[100:]
-    assert least <= min(late) and max(late) <= most
-
-
-@pytest.mark.parametrize(
-    "before, after, fragments", [((8, 0), (0, 8), 8), ((0, 8), (8, 0), 1), ((4, 0), (1, 19), 7)]
-)
-def test_a_network_that_becomes_another_one_is_learnt_again(before, after, fragments):
-    wire = SimulatedLink(*before)
-    wire.run(100)
-    # and three times slower, or nothing tells it
-    wire.latency, wire.bandwidth = 3 * after[0], 3 * after[1]
-    wire.run(200)
-    wire.latency, wire.bandwidth = after
-    assert abs(wire.run(300) - fragments) <= 1
-
-
-def test_one_slow_round_changes_nothing():
-    wire = SimulatedLink(bandwidth=5.0)
-    wire.run(50)
-    wire.bandwidth = 500.0
-    wire.run(1)
-    wire.bandwidth = 5.0
-    wire.run(50)
-    assert set(wire.asked[10:]) == {5}
-
-
-@pytest.mark.parametrize(
-    "before, after, fragments", [(4, 16, 16), (16, 4, 4), (5, 7, 7), (12, 0.5, 1), (0.5, 12, 12)]
-)
-def test_a_link_that_changes_its_speed_mid_run_is_followed(before, after, fragments):
-    wire = SimulatedLink(bandwidth=before)
-    wire.run(100)
-    wire.bandwidth = after
-    assert abs(wire.run(300) - fragments) <= 1
-    assert wire.changes() <= 6
-
-
-def test_rows_too_long_for_the_fragments_asked_for_end_in_a_stable_number():
-    wire = SimulatedLink(bandwidth=10.0, max_fragments=3)
-    wire.run(200)
-    assert wire.asked[-1] <= MAX_FRAGMENTS
-    assert wire.changes() <= 2
-
-
-def test_it_is_the_same_on_all_ranks():
-    ranks = run_states(3, fragments="auto")
-    for round_ in range(30):
-        agree(
-            ranks,
-            [counters(step_s=s) for s in (0.1, 0.2, 0.7)],
-            round_s=1.0 + 0.1 * (round_ % 3),
-            num_fragments=1,
-        )
-        assert len({p.fragments for p in ranks}) == 1
-    assert ranks[0].fragments > 1
-
-
-def test_a_given_number_of_fragments_is_never_changed():
-    ranks = run_states(1, fragments=3)
-    for _ in range(20):
-        agree(ranks, [counters(step_s=0.1)], round_s=5.0, num_fragments=3)
-    assert ranks[0].fragments == 3
-
-
-@pytest.mark.parametrize(
-    "latency, bandwidth, fragments", [(0, 0, 4), (0.1, 0.1, 4), (8, 0, 4), (0, 3, 4), (0, 8, 8)]
-)
-def test_it_begins_with_the_least_number_and_does_not_go_below(latency, bandwidth, fragments):
-    wire = SimulatedLink(latency, bandwidth, least=4)
-    assert abs(wire.run(200) - fragments) <= (fragments > 4)
-    assert wire.asked[0] == min(wire.asked) == 4
-    assert max(wire.asked) <= 8, "twice as many are enough to tell latency from bandwidth"
-    assert wire.changes() <= 3
-
-
-@given(st.lists(st.tuples(st.integers(1, 30), st.floats(1e-6, 1e6)), max_size=60))
-def test_whatever_is_measured_the_number_stays_within_its_bounds(samples):
-    controller = CommunicationController("fp32", "auto", 1, 10**6, 4)
-    for num_fragments, steps in samples:
-        controller.record(1.0, num_fragments, steps)
-        assert 1 <= controller.fragments <= MAX_FRAGMENTS
 
 
 def test_ranks_that_ask_for_no_header_hold_no_table_of_all_ranks():

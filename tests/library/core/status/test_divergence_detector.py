@@ -9,8 +9,6 @@ import math
 import pytest
 
 from lasgd.library.core.status.replica_health import MAX_DRIFT_GROWTH, DivergenceDetector
-from lasgd.library.core.tensors.flat_layout import FlatLayout
-from scripted_driver import Point
 
 
 def watched(drifts: list[float], steps: list[int] | None = None) -> list[bool]:
@@ -76,26 +74,6 @@ def test_a_rank_that_stalls_has_not_diverged_from_others_who_train_the_faster():
 
 def test_a_warm_up_from_nothing_is_no_divergence():
     assert watched([0.0, *(float(cycle) for cycle in range(1, 50))]) == [False] * 50
-
-
-@pytest.mark.parametrize("to", [1, 2, 5, 8])
-def test_fragments_repartitioned_are_measured_by_those_they_are_cut_from(to):
-    layout = FlatLayout(Point([0.0] * 40))
-    watch, before, after = DivergenceDetector(), layout.cut(4), layout.cut(to)
-    for cycle in range(3):
-        for fragment in before:
-            watch.has_diverged(fragment.index, 1.0, 10 * cycle)
-    watch.remap_fragments(before, after)
-    for fragment in after:
-        parts = sum(old.begin < fragment.end and fragment.begin < old.end for old in before)
-        limit = MAX_DRIFT_GROWTH * math.sqrt(parts)
-        assert not watch.has_diverged(fragment.index, 0.5 * limit, 30)
-    watch = DivergenceDetector()
-    for cycle in range(3):
-        for fragment in before:
-            watch.has_diverged(fragment.index, 1.0, 10 * cycle)
-    watch.remap_fragments(before, after)
-    assert all(watch.has_diverged(fragment.index, 2.1 * MAX_DRIFT_GROWTH, 30) for fragment in after)
 
 
 def test_what_was_forgotten_is_no_measure_any_more():

@@ -118,5 +118,6 @@ def test_settings_split_momentum_for_lasgd_alone_and_only_where_it_is_cut(given_
 
 
 def test_auto_does_not_go_below_the_least_number_of_fragments_with_it():
-    assert make_algorithm(TrainSettings()).min_fragments == 4
-    assert make_algorithm(TrainSettings(outer_momentum=0)).min_fragments == 1
+    assert make_algorithm(TrainSettings()).fragments("auto", 100) == 4
+    assert make_algorithm(TrainSettings(outer_momentum=0)).fragments("auto", 100) == 1
+    assert make_algorithm(TrainSettings(outer_momentum=0)).fragments("auto", 10**6) == 4

@@ -65,7 +65,7 @@ def progress_at_warning(
 ) -> float | None:
     """Runs rounds with steps of 0.1 s, in which the link carries the model in `transfer_s`."""
     generator = np.random.default_rng(seed)
-    options = {"fragments": "auto", "min_fragments": 4, "wire": "auto", "model_size": (10**8, 4)}
+    options = {"fragments": 4, "wire": "auto", "model_size": (10**8, 4)}
     state = SharedRunState(len(speeds), None, seconds=run_s, **options)
     warnings = RoundWarnings(0, state)
     caplog.set_level(logging.WARNING, "lasgd")
@@ -79,9 +79,9 @@ def progress_at_warning(
         table[:, RankStatusField.STEP_S] = np.divide(0.1, speeds)
         table[:, RankStatusField.WEIGHT] = 1
         table[:, RankStatusField.ELAPSED_S] = elapsed_s
-        table[:, RankStatusField.FRAGMENTS] = state.fragments
+        table[:, RankStatusField.IS_TYPICAL] = 1
         table[:, RankStatusField.ROUND_S] = round_s
-        load = state.round_format.controller.size_ratio(state.codec) / state.fragments
+        load = state.round_format.controller.size_ratio(state.codec) / options["fragments"]
         round_s = 0.01 + transfer_s * load + generator.exponential(jitter_s)
         elapsed_s += max(0.1, round_s)
         state.agree(AllReduceResult(None, torch.from_numpy(table)))

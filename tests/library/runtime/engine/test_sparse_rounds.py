@@ -146,8 +146,8 @@ def test_the_end_is_an_exact_average_if_there_is_time_for_it(monkeypatch, dense)
 @pytest.mark.slow
 def test_ranks_whose_latest_means_differ_end_identical_nevertheless(dense):
     def corrupt(rank: int, averaging: lasgd.Averaging) -> None:
-        if rank == 1 and (latest := averaging.runtime.replica.latest_mean.view()) is not None:
-            latest[5] += 1e-3
+        if rank == 1 and (latest := averaging.runtime.replica.latest_mean).is_complete:
+            latest.values[5] += 1e-3
 
     models = [create_model() for _ in range(RANKS)]
     assert raise_any(train(models, corrupt))[0].runtime.run_state.end_plan.uses_latest_mean

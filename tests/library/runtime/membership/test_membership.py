@@ -264,7 +264,7 @@ def test_nobody_takes_the_model_of_one_that_is_only_joining():
     hub = Hub((0, 1))
     members = [Member(hub, rank, fragments=1) for rank in hub.members]
     for member in members:
-        member.replica.cycle.rejoin((1, 0), Health.JOINING)
+        member.replica.cycle.rejoin(0, Health.JOINING)
         member.group.has_failed = True
 
     def change(member: Member) -> None:

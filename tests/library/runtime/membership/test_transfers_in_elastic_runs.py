@@ -114,7 +114,7 @@ class Run:
         assert [rank.error for rank in survivors] == [None] * (len(self.ranks) - lost)
         for tensor_of in (
             lambda rank: values(rank.model),
-            lambda rank: rank.averaging.runtime.replica.latest_mean.view(),
+            lambda rank: rank.averaging.runtime.replica.latest_mean.values,
         ):
             assert all(torch.equal(tensor_of(rank), tensor_of(survivors[0])) for rank in survivors)
         return survivors
@@ -236,7 +236,7 @@ def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch
     assert 3 <= fp32_rounds.count(2) < ranks[2].averaging.runtime.run_state.round - 10
     assert torch.equal(
         ranks[2].averaging.runtime.replica.parameters(),
-        ranks[2].averaging.runtime.replica.latest_mean.view(),
+        ranks[2].averaging.runtime.replica.latest_mean.values,
     )
 
 

@@ -47,7 +47,7 @@ def attached(pairs, **options):
 
 def run_round(averagings) -> None:
     replicas = [averaging.runtime.replica for averaging in averagings]
-    fragments = [replica.next_fragment(4) for replica in replicas]
+    fragments = [replica.next_fragment() for replica in replicas]
     inputs = [
         replica.snapshot(fragment) for replica, fragment in zip(replicas, fragments, strict=True)
     ]

@@ -1,4 +1,4 @@
-"""Chooses the wire format, the sparsity and the fragment count from the duration of rounds.
+"""Chooses the wire format and the sparsity from the duration of rounds.
 
 A round's load is its payload as a fraction of the uncompressed model. A round takes
 
@@ -6,16 +6,11 @@ A round's load is its payload as a fraction of the uncompressed model. A round t
 
 where a is due to latency, headers and encoding, and b is the time in which the link carries the
 model. Two durations at different loads give a, and after that each duration gives b. All ranks feed
-the controller the same measurements, so they all choose the same.
+the controller the same measurements, so they all choose the same. With F fragments:
 
     b below 5 steps, or below 0.67 a F  fp32
     b up to 32 max(1, a)                int8
     above                               sparse, so that the payload takes p steps
-
-Dense formats use the fragment count F that minimizes staleness. With a format that needs b' for the
-model, an element is averaged every F t steps and its mean arrives t steps late. Its average age
-F t / 2 + t is minimal at F = sqrt(2 b' / a). More than a + b' fragments gain nothing, because a
-mean is applied only at a step boundary.
 
 A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays
 updates by a + p steps. The controller balances these costs with p = max(0.8, 4 min(a, sqrt(a))),
@@ -27,7 +22,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Mapping
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, TypedDict
 
 from msgspec import Meta
 
@@ -39,17 +34,6 @@ from lasgd.library.core.collectives.codecs import (
     WireFormat,
     find_codec,
 )
-
-MAX_FRAGMENTS = 20
-"""The largest fragment count that `fragments="auto"` chooses."""
-FRAGMENT_LIMIT = 2**12
-"""The largest fragment count that a user may choose."""
-SPARSE_FRAGMENTS = 4
-"""The fragment count of sparse rounds. Fewer need larger buffers, and spend more bits on each
-index."""
-MAX_UNDIVIDED_ELEMENTS = 2**22
-"""Only a model of up to this size is sent in a single fragment by choice, because that needs the
-most memory."""
 
 QUANTIZE_STEPS = 5.0
 """The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no
@@ -108,7 +92,6 @@ CHANGED_RATIO = 3.0
 are ignored."""
 
 
-FragmentCount = Annotated[int, Meta(ge=1, le=FRAGMENT_LIMIT)]
 IndexBits = Annotated[int, Meta(ge=MIN_INDEX_BITS, le=MAX_INDEX_BITS)]
 
 
@@ -117,17 +100,9 @@ class ControllerState(TypedDict):
 
     wire: WireFormat
     index_bits: IndexBits
-    fragments: FragmentCount
     is_probing: bool
     latency: Amount
     transfer: Amount
-
-
-def fewest_fragments(min_fragments: int, elements: int) -> int:
-    """Returns the first count of `fragments="auto"` for an algorithm that needs `min_fragments`."""
-    if elements > MAX_UNDIVIDED_ELEMENTS:
-        return max(2, min_fragments)
-    return min_fragments
 
 
 class RoundTimeModel:
@@ -232,27 +207,15 @@ class RoundTimeModel:
 class CommunicationController:
     """Keeps rounds one or a few local steps long, with as little compression as possible."""
 
-    def __init__(
-        self,
-        wire: str,
-        fragments: int | Literal["auto"],
-        min_fragments: int,
-        elements: int,
-        itemsize: int,
-    ):
-        """Tunes whichever of `wire` and `fragments` is "auto".
-
-        The model has `elements` values of `itemsize` bytes each.
-        """
+    def __init__(self, wire: str, fragments: int, elements: int, itemsize: int):
+        """The model has `elements` values of `itemsize` bytes each."""
         self._requested_wire = wire
-        self._tunes_fragments = fragments == "auto"
-        self._min_fragments = fewest_fragments(min_fragments, elements)
         self._elements = elements
         self._itemsize = itemsize
         self._allows_sparse = True
         self.wire = "fp32" if wire == "auto" else wire
         self.index_bits = MIN_INDEX_BITS
-        self.fragments = self._min_fragments if fragments == "auto" else fragments
+        self.fragments = fragments
         self.is_probing = False
         """True while the load is still growing from that of the first round, so that the link's
         rate is unknown."""
@@ -312,21 +275,16 @@ class CommunicationController:
             return 1.0
         return codec.block_bytes / (codec.block * self._itemsize)
 
-    def record(
-        self, size_ratio: float, fragments: int, steps: float, min_steps: float = 1.0
-    ) -> None:
-        """Adapts to a round that took `steps` local steps for one of `fragments` fragments.
+    def record(self, size_ratio: float, steps: float, min_steps: float = 1.0) -> None:
+        """Adapts to a round that took `steps` local steps.
 
-        Rounds are at least `min_steps` apart. The round's format and fragment count may differ from
-        the chosen ones, because its duration is reported one round later, and a new fragment count
-        takes effect only once the whole model has been averaged.
+        Rounds are at least `min_steps` apart. The round's format may differ from the chosen one,
+        because its duration is reported one round later.
         """
-        if not self._tunes_fragments and self._requested_wire not in ("auto", "sparse"):
-            return
-        load = size_ratio / fragments
+        load = size_ratio / self.fragments
         was_sparse = self.wire == "sparse"
         has_chosen_format = size_ratio == self.size_ratio(self.codec)
-        min_rounds = self._rounds_for_estimate(load, fragments, steps, min_steps)
+        min_rounds = self._rounds_for_estimate(load, steps, min_steps)
         self._rounds += 1
         if self.is_probing:
             # The first round is so small that its duration is all latency.
@@ -343,11 +301,8 @@ class CommunicationController:
             self._choose_sparsity(min_steps, sparse_load)
         else:
             self.is_probing = False
-            self._choose_dense_fragments(fragments, is_trial=was_sparse)
 
-    def _rounds_for_estimate(
-        self, load: float, fragments: int, steps: float, min_steps: float
-    ) -> int:
+    def _rounds_for_estimate(self, load: float, steps: float, min_steps: float) -> int:
         """Returns how many rounds of this load must be measured before the next decision."""
         if self.is_probing:
             return 1
@@ -356,7 +311,7 @@ class CommunicationController:
             return 1  # a denser format has failed, and further rounds of it would be long too
         if self.wire == "sparse":
             return MIN_ROUNDS
-        return max(MIN_ROUNDS, fragments)
+        return max(MIN_ROUNDS, self.fragments)
 
     def _choose_wire(self, payload_bytes: float, min_steps: float) -> str:
         latency = self.times.latency
@@ -399,8 +354,6 @@ class CommunicationController:
         latency_steps = PAYLOAD_FACTOR * min(times.latency, math.sqrt(times.latency))
         payload_steps = max(MIN_PAYLOAD_STEPS * min_steps, latency_steps)
         target_load = min(payload_steps / max(times.transfer, 1e-9), MAX_LOAD_GROWTH * load)
-        if self._tunes_fragments:
-            self.fragments = SPARSE_FRAGMENTS
         if not MIN_RELATIVE_LOAD <= self._load(self.index_bits) / target_load <= MAX_RELATIVE_LOAD:
             self.index_bits = self._nearest_bits(target_load)
 
@@ -423,30 +376,11 @@ class CommunicationController:
             key=lambda bits: _ratio(self._load(bits), load),
         )
 
-    def _choose_dense_fragments(self, actual: int, is_trial: bool) -> None:
-        if not self._tunes_fragments:
-            return
-        latency = self.times.latency
-        transfer = self.times.transfer * self.size_ratio(self.codec)
-        optimum = latency + transfer
-        if latency:
-            optimum = min(optimum, math.sqrt(2 * transfer / latency))
-        # While the latency is unknown, the count at most doubles. Too many fragments would take
-        # long to undo at high latency.
-        if not self.times.fit and actual > 1:
-            optimum = min(optimum, 2.0 * actual)
-        # Hysteresis, so that noise does not cause repeated repartitioning.
-        is_near_optimum = self.fragments * 0.8 - 1 <= optimum <= self.fragments * 1.1 + 0.2
-        if not is_trial and not is_near_optimum:
-            self.fragments = min(MAX_FRAGMENTS, math.ceil(optimum - 1e-9))
-        self.fragments = max(self._min_fragments, self.fragments)
-
     def state_dict(self) -> dict[str, Any]:
         """Returns the state in a JSON-serializable form, for a joining rank."""
         return {
             "wire": self.wire,
             "index_bits": self.index_bits,
-            "fragments": self.fragments,
             "is_probing": self.is_probing,
             "latency": self.times.latency,
             "transfer": self.times.transfer,
@@ -456,7 +390,6 @@ class CommunicationController:
         """Loads another rank's `state_dict`. All ranks must then call `forget_rounds`."""
         self.wire = state["wire"]
         self.index_bits = state["index_bits"]
-        self.fragments = state["fragments"]
         self.is_probing = state["is_probing"]
         self.times = RoundTimeModel(state["latency"], state["transfer"])
 

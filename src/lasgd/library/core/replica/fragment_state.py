@@ -26,7 +26,6 @@ import torch
 from torch import Tensor
 
 from lasgd.library.common.errors import InternalError
-from lasgd.library.core.tensors.flat_layout import ModelFragment
 from lasgd.library.core.tensors.fragment_views import FragmentViews, add_to_buffers
 
 
@@ -251,11 +250,8 @@ class FragmentState:
             views.sent_parameters.copy_(previous_mean)
         self.add_correction(mean, has_buffers=self.is_readable)
 
-    def continue_from(self, previous: Sequence[FragmentState], is_extended: bool = False) -> None:
-        """Inherits the state of the fragments that covered these elements before a repartition.
-
-        `is_extended` means that the layout has gained parameters, which have no mean yet.
-        """
+    def continue_from(self, previous: Sequence[FragmentState]) -> None:
+        """Inherits the state of the `previous` layout, any of whose fragments it may overlap."""
         states = {old.state for old in previous}
         # If only some fragments hold a replacement, the rank is recovering and will receive the
         # mean of every new fragment anyway.
@@ -266,21 +262,12 @@ class FragmentState:
             ResidualState.EMPTY,
         )
         self.state = next(state for state in order if state in states)
-        self.lacks_mean = is_extended or any(old.lacks_mean for old in previous)
+        self.lacks_mean = True
         pending_since = [old.pending_since_step for old in previous if old.is_pending]
         self.pending_since_step = min(pending_since, default=0)
         self.sent_step = min(old.sent_step for old in previous)
 
-        # The copy of x stays valid only if all its parts are valid, and are in the same memory.
-        copied_steps = []
-        for old in previous:
-            if old.copied_step is not None and old.copies is self.copies:
-                copied_steps.append(old.copied_step)
-        is_complete = len(copied_steps) == len(previous)
-        self.copied_step = min(copied_steps) if is_complete else None
-
-    def clear_unused(self, within: ModelFragment) -> None:
-        """Zeroes an empty residual's memory within a fragment of another partition."""
-        own = self.views.fragment
+    def clear_unused(self) -> None:
+        """Zeroes the memory of an empty residual, which may hold anything."""
         if self.state is ResidualState.EMPTY:
-            self.views.residual[max(0, within.begin - own.begin) : within.end - own.begin].zero_()
+            self.views.residual.zero_()

@@ -44,15 +44,12 @@ def estimate_device_bytes(layout: FlatLayout, fragments: int) -> int:
 
 
 class Partition(NamedTuple):
-    """The memory for another division into fragments, before the store switches to it."""
+    """The memory for another layout, before the store switches to it."""
 
     states: list[FragmentState]
     residual: Tensor
     copies: dict[str, Tensor] | None
-    new_layout: FlatLayout | None
-    """None if the averaged tensors stay the same."""
-    added: Mapping[str, Tensor]
-    """The values of the parameters that only the new layout has."""
+    layout: FlatLayout
 
 
 class FragmentStore:
@@ -87,7 +84,6 @@ class FragmentStore:
 
         self._outgoing = StagingBuffer(fences.host_buffer)
         self._incoming = StagingBuffer(self.allocate)
-        self._staging: DeviceStaging | None = None
         self._set_states(self._create_states(fragments, layout, self.residual))
 
     @property
@@ -229,45 +225,32 @@ class FragmentStore:
             copies[slot.name] = memory.view(slot.shape)
         return copies
 
-    # Repartitioning, on the side stream
+    # Changing the layout, on the side stream
 
-    def allocate_partition(
-        self, fragments: int, new_layout: FlatLayout | None, added: Mapping[str, Tensor]
-    ) -> Partition:
+    def allocate_partition(self, fragments: int, layout: FlatLayout) -> Partition:
         """Allocates what `switch_to` needs. Call it outside the lock, because pinning is slow."""
-        if new_layout is None:
-            layout = self.layout
-            residual = self.residual
-            copies = self.copies
-        else:
-            layout = new_layout
-            residual = self.allocate(layout.size, layout.dtype).zero_()
-            copies = None
+        residual = self.allocate(layout.size, layout.dtype).zero_()
         states = self._create_states(fragments, layout, residual)
-        if not self._needs_own_copies(len(states)):
-            copies = None
-        elif copies is None:
+        copies = None
+        if self._needs_own_copies(len(states)):
             copies = self._allocate_copies(layout)
-        return Partition(states, residual, copies, new_layout, added)
+        return Partition(states, residual, copies, layout)
 
-    def switch_to(self, partition: Partition, awaits_mean: bool) -> None:
-        """Replaces the fragments, and preserves pending corrections. Call it under the lock.
+    def switch_to(
+        self, partition: Partition, added: Mapping[str, Tensor], awaits_mean: bool
+    ) -> None:
+        """Replaces the layout, and preserves pending corrections. Call it under the lock.
 
-        `awaits_mean` says whether the rank must receive the mean of all new fragments to recover.
+        `added` has the values of the new parameters. `awaits_mean` says whether the rank must
+        receive the mean of all new fragments to recover.
         """
         old_states = self.states
-        if partition.new_layout is not None:
-            self._convert_to(partition.new_layout, partition.residual, partition.added)
+        self._convert_to(partition.layout, partition.residual, added)
         self.copies = partition.copies
         self._set_states(partition.states)
-
         for entry in self.states:
             entry.keep_copy_in(partition.copies)
-            if partition.new_layout is None:
-                _inherit_from_overlapping(entry, old_states)
-            else:
-                # Offsets have changed, so the elements may come from any of the old fragments.
-                entry.continue_from(old_states, is_extended=True)
+            entry.continue_from(old_states)
             entry.await_mean(awaits_mean)
 
     def _convert_to(
@@ -277,8 +260,7 @@ class FragmentStore:
         for entry in self.states:
             if entry.state is ResidualState.REPLACEMENT and not self.is_released:
                 entry.move("discard")  # it lacks the new parameters
-            entry.clear_unused(entry.views.fragment)
-            entry.discard_copy()
+            entry.clear_unused()
         # Once the store is released, the residual holds the weights themselves.
         layout.convert(self.residual, self.layout, residual, added if self.is_released else None)
         if self.latest_mean is not None:
@@ -302,9 +284,8 @@ class FragmentStore:
         parts = zip(fragments, residuals, floors, strict=True)
         if not self.fences.is_offloaded:
             return [FragmentState(FragmentViews(*part, send_buffer)) for part in parts]
-        if self._staging is None or self._staging.layout is not layout:
-            self._staging = DeviceStaging(layout)
-        return [FragmentState(OffloadedViews(*part, send_buffer, self._staging)) for part in parts]
+        staging = DeviceStaging(layout)
+        return [FragmentState(OffloadedViews(*part, send_buffer, staging)) for part in parts]
 
     def _set_states(self, states: list[FragmentState]) -> None:
         self.states = states
@@ -312,14 +293,3 @@ class FragmentStore:
         self.max_fragment_size = max(fragment.size for fragment in self.fragments)
         if self.latest_mean is not None:
             self.latest_mean.set_fragments(self.fragments, self.max_fragment_size)
-
-
-def _inherit_from_overlapping(entry: FragmentState, old_states: list[FragmentState]) -> None:
-    """Gives a new fragment the state of the old ones that covered its part of the same residual."""
-    fragment = entry.views.fragment
-    overlapping = [old for old in old_states if old.views.fragment.overlaps(fragment)]
-    entry.continue_from(overlapping)
-    # The memory of an empty residual may hold anything, which would now count as a correction.
-    if entry.state is not ResidualState.EMPTY:
-        for old in overlapping:
-            old.clear_unused(fragment)

@@ -95,7 +95,7 @@ class Replica:
     Args:
         model: The module, or a layout that says which of its tensors are averaged.
         counters: This rank's step count and status flags, which the replica reads and updates.
-        fragments: The initial number of fragments.
+        fragments: The number of fragments.
         keeps_mean: Whether to keep the latest mean, which outer momentum needs.
         averages_on_host: Whether the residual and the latest mean are offloaded to CPU memory.
         sends_from_device: Whether snapshots and means stay on the residual's device, because the
@@ -139,9 +139,9 @@ class Replica:
 
     # 1. Snapshot
 
-    def next_fragment(self, fragments: int) -> ModelFragment:
-        """Returns the next fragment. A new count of `fragments` applies from the next cycle on."""
-        return self.cycle.advance(fragments)
+    def next_fragment(self) -> ModelFragment:
+        """Returns the fragment of the round that begins."""
+        return self.cycle.advance()
 
     @torch.no_grad()
     def snapshot_of_copy(

@@ -164,14 +164,13 @@ class RoundFormat:
         self._size_ratio = self.controller.size_ratio(finished_codec)
 
         round_s = previous_round_s(table)
-        # A rank that does not know the fragment count reports 0. All others report the same.
-        fragments = int(table[:, RankStatusField.FRAGMENTS].max())
-        if not step_s or not size_ratio or not fragments:
+        is_typical = table[:, RankStatusField.IS_TYPICAL].any()
+        if not step_s or not size_ratio or not is_typical:
             return
         if not round_s and not isinstance(finished_codec, SparseCodec):
             return
         steps = max(round_s / step_s, 1e-9)  # a simulated round may take no time at all
-        self.controller.record(size_ratio, fragments, steps, max(1.0, self._pace.steps_per_round))
+        self.controller.record(size_ratio, steps, max(1.0, self._pace.steps_per_round))
 
     def update_senders(self, table: np.ndarray) -> None:
         """Finds the ranks that had no new weights. The others carry their outer momentum."""

@@ -33,7 +33,7 @@ status_header.py defines the columns, and status_table.py has the functions that
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal
+from typing import Any
 
 import numpy as np
 
@@ -93,9 +93,8 @@ class SharedRunState:
         world_size: int,
         samples: int | None,
         steps_per_round: float = 1.0,
-        fragments: int | Literal["auto"] = 1,
+        fragments: int = 1,
         seconds: float | None = None,
-        min_fragments: int = 1,
         wire: str = "fp32",
         model_size: tuple[int, int] = (0, 4),
         is_local: bool = False,
@@ -111,9 +110,8 @@ class SharedRunState:
             world_size: The initial number of ranks.
             samples: The budget in samples, summed over all ranks. Give either this or `seconds`.
             steps_per_round: The target number of local steps between the starts of two rounds.
-            fragments: The number of fragments, or "auto" to adapt it to the link.
+            fragments: The number of fragments.
             seconds: The budget in seconds.
-            min_fragments: The fewest fragments that "auto" chooses for dense rounds.
             wire: The name of the wire format, or "auto" to adapt it to the link.
             model_size: The number of averaged elements, and the bytes of one.
             is_local: Whether all ranks share a host, in which case the link is not probed.
@@ -142,7 +140,7 @@ class SharedRunState:
         self.speeds = speeds or SpeedWeighting(weights_by_speed, has_outer_momentum)
         self.pace = RoundPace(steps_per_round)
         self.round_format = RoundFormat(
-            CommunicationController(wire, fragments, min_fragments, *model_size),
+            CommunicationController(wire, fragments, *model_size),
             self.membership,
             self.pace,
             may_compress=wire != "fp32",
@@ -265,11 +263,6 @@ class SharedRunState:
     def local_steps_between_rounds(self) -> int:
         """`steps_per_round` as a positive integer, for algorithms that count their local steps."""
         return max(1, round(self.pace.steps_per_round))
-
-    @property
-    def fragments(self) -> int:
-        """The number of fragments from the next cycle on. A cycle averages each of them once."""
-        return self.round_format.controller.fragments
 
     @property
     def codec(self) -> Codec | None:

@@ -10,12 +10,8 @@ average to the next.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import IntEnum
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:  # displays import this module, and must not load torch for it
-    from lasgd.library.core.tensors.flat_layout import ModelFragment
 
 
 class Health(IntEnum):
@@ -137,20 +133,6 @@ class DivergenceDetector:
     def _typical_drift(self) -> float:
         squares = math.fsum(largest**2 for _, _, largest in self._history.values())
         return math.sqrt(squares / len(self._history))
-
-    def remap_fragments(
-        self, before: Sequence[ModelFragment], after: Sequence[ModelFragment]
-    ) -> None:
-        """Carries the drift history over to the fragments `after` a repartition."""
-        history = self._history
-        self._history = {}
-        for fragment in after:
-            overlapping = [old.index for old in before if old.overlaps(fragment)]
-            if history and all(index in history for index in overlapping):
-                steps, divisors, largest = zip(
-                    *(history[index] for index in overlapping), strict=True
-                )
-                self._history[fragment.index] = min(steps), max(divisors), math.hypot(*largest)
 
     def reset(self) -> None:
         """Clears the recent drift, after a recovery or a change of the trained parameters."""

@@ -16,7 +16,6 @@ import torch
 from torch import Tensor
 
 from lasgd.library.common.protocol import MAX_SECONDS, malformed
-from lasgd.library.core.collectives.communication_controller import FRAGMENT_LIMIT
 from lasgd.library.core.samples.sample_schedule import SamplerReport
 from lasgd.library.core.status.rank_counters import (
     SHARED_STATISTICS,
@@ -35,7 +34,7 @@ class RankStatusField(IntEnum):
     # Seconds to the end of the latest round from when it was due, or else from when the rank
     # entered it; 0: not known yet
     ROUND_S = 3
-    FRAGMENTS = 4  # number of fragments in that latest round
+    IS_TYPICAL = 4  # 1: that round has carried a fragment, so its duration describes the link
     WEIGHT = 5  # weight of this rank's contribution to this round
     UNHEALTHY = 6  # a Health: the reason why this rank is recovering; 0 if it is healthy
     LEFT = 7  # 1: this rank takes no more local steps
@@ -84,7 +83,7 @@ _RANGES = {
     "LOCAL_STEPS": _COUNT,
     "STEP_S": _STEP_SECONDS,
     "ROUND_S": _SECONDS,  # it is negative if a round ends before it was due
-    "FRAGMENTS": _Range(0, FRAGMENT_LIMIT),
+    "IS_TYPICAL": _Range(0, 1),
     "WEIGHT": _Range(0, 2**53),
     "UNHEALTHY": _Range(min(Health), max(Health), smallest=1),
     "LEFT": _Range(0, 1),
@@ -132,7 +131,7 @@ def flags_by_rank(table: np.ndarray, flag: RankRequestFlags) -> np.ndarray:
 
 
 def header_row(
-    counters: RankCounters, weight: float, health: Health, round_s: float, num_fragments: int
+    counters: RankCounters, weight: float, health: Health, round_s: float, is_typical: bool
 ) -> tuple[float, ...]:
     """Returns one rank's values for the columns of `RankStatusField`, in their order."""
     return (
@@ -140,7 +139,7 @@ def header_row(
         counters.local_steps,
         counters.step_s,
         round_s,
-        num_fragments,
+        is_typical,
         weight,
         health,
         counters.has_left,
@@ -164,14 +163,14 @@ def full_row(
     weight: float,
     health: Health,
     round_s: float,
-    num_fragments: int,
+    is_typical: bool,
     report: RoundReport = NO_REPORT,
 ) -> tuple[float, ...]:
     """Returns a real rank's row: `header_row`, then the monitoring and sampler columns."""
     sampler = report.sampler or NO_SAMPLER
     statistics = [statistic.read(counters) for statistic in SHARED_STATISTICS.values()]
     return (
-        *header_row(counters, weight, health, round_s, num_fragments),
+        *header_row(counters, weight, health, round_s, is_typical),
         *statistics,
         counters.first_batch,
         counters.scheduled_lr,

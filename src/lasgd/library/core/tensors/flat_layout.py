@@ -229,10 +229,6 @@ class ModelFragment:
         buffers = [rows for rows in self.rows if rows.slot.section is Section.BUFFER]
         return sum(rows.end - rows.begin for rows in buffers)
 
-    def overlaps(self, other: ModelFragment) -> bool:
-        """Returns whether this fragment shares elements with one of another partition."""
-        return self.begin < other.end and other.begin < self.end
-
 
 class FlatLayout:
     """The position of each averaged parameter and buffer of `model` in one flat vector."""

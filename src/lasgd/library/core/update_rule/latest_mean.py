@@ -44,18 +44,14 @@ class LatestMean:
     def values(self) -> Tensor:
         """The flat vector.
 
-        Unlike `view`, it is available while some fragments still hold the initial weights.
+        Until it `is_complete`, some fragments hold the initial weights.
         """
         return self._values
 
     def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
         """Resizes the scratch buffers for new `fragments` of at most `largest` elements."""
-        is_complete = self._is_complete()
         self._fragments = fragments
         self._boost = None
-        # Fragment indices change their meaning, so only a complete mean stays known.
-        known_fragments = len(fragments) if is_complete else 0
-        self._known = set(range(known_fragments))
         if self._previous is not None:
             self._previous = self._values.new_empty(largest)
 
@@ -180,14 +176,10 @@ class LatestMean:
         """Returns the L2 norm of a fragment's previous mean."""
         return float(self._slice(views).norm())
 
-    def view(self) -> Tensor | None:
-        """Returns the flat vector, which is read-only, or None until every fragment has a mean."""
-        if not self._is_complete():
-            return None
-        return self._values
-
-    def _is_complete(self) -> bool:
-        return 0 < len(self._known) == len(self._fragments)
+    @property
+    def is_complete(self) -> bool:
+        """Whether every fragment has a mean."""
+        return len(self._known) == len(self._fragments)
 
     def _slice(self, views: FragmentViews) -> Tensor:
         begin = views.fragment.begin

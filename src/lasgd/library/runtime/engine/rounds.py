@@ -37,11 +37,10 @@ class RoundExecutor:
         self._averager = averager
         self._membership = membership
         self._due_s: float | None = None  # None if the next round has not been scheduled
-        # The next header reports these two about the previous round, to let the ranks measure the
-        # link. A fragment count of 0 means that the duration does not describe it.
+        # The next header reports these two about the previous round, which measures the link.
         self._round_s = 0.0
+        self._is_typical = False
         self._update_size = 0.0  # which only `GuardedRounds` measures
-        self._round_fragments = 0
         self._warnings = RoundWarnings(context.group.rank, context.run_state)
 
     def schedule(self, delay_s: float) -> float:
@@ -105,7 +104,7 @@ class RoundExecutor:
         if context.shared_data is not None:
             sampler_report = context.shared_data.report(time.perf_counter())
         report = RoundReport(self._update_size, sampler_report)
-        row = full_row(counters, sent.weight, health, self._round_s, self._round_fragments, report)
+        row = full_row(counters, sent.weight, health, self._round_s, self._is_typical, report)
         return own_header(context.run_state.members, context.group.rank, row)
 
     def _remember_duration(
@@ -122,7 +121,4 @@ class RoundExecutor:
         # the link. The first fragment always counts, because it may be the only one.
         is_mostly_buffers = 2 * sent.buffers > sent.values.numel()
         is_too_small = mean.is_sparse and is_mostly_buffers and sent.begin > 0
-        if sent.purpose is RoundPurpose.ORDINARY and not is_too_small:
-            self._round_fragments = len(self._context.replica.fragments)
-        else:
-            self._round_fragments = 0
+        self._is_typical = sent.purpose is RoundPurpose.ORDINARY and not is_too_small

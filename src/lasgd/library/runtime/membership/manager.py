@@ -42,7 +42,6 @@ from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceResult,
     FailedResponse,
 )
-from lasgd.library.core.collectives.communication_controller import FragmentCount
 from lasgd.library.core.replica.replica import Replica
 from lasgd.library.core.run_state.membership_transition import (
     MembershipTransition,
@@ -68,7 +67,7 @@ class MemberReport(NamedTuple):
     """
 
     status: MemberSyncState  # what `plan_transition` decides on
-    position: tuple[FragmentCount, Count]  # its `FragmentCycle.position`
+    position: Count  # its `FragmentCycle.position`
     final_offset: Count  # the number of elements of the final average that it has
     added: list[str]  # the unfrozen parameters that it averages, as in `FlatLayout.added`
     lacks_mean: bool  # whether its latest mean may differ from that of the others

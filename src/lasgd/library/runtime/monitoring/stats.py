@@ -270,7 +270,7 @@ def _current_table(
     table = headers.latest.copy()
     if rank in headers.members:
         table[headers.members.index(rank)] = full_row(
-            replica.counters, weight=0.0, health=replica.health, round_s=0.0, num_fragments=0
+            replica.counters, weight=0.0, health=replica.health, round_s=0.0, is_typical=False
         )
     if run_state.end is not None:
         table[:, RankStatusField.LEFT] = 1

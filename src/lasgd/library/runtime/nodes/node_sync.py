@@ -257,7 +257,7 @@ class NodeSync(LoopSync):
         pending = self._replica.store.pending
         is_ending = run_state.progress * (1 + LAST_ROUNDS / max(1, run_state.round)) >= 1
         count = len(fragments) if is_ending else max(1, len(pending))
-        first = self._replica.cycle.position[1] + 1
+        first = self._replica.cycle.position + 1
         upcoming = [fragments[index % len(fragments)] for index in range(first, first + count)]
         names = (rows.slot.name for fragment in pending + upcoming for rows in fragment.rows)
         return list(dict.fromkeys(names))
