@@ -107,14 +107,6 @@ MECHANISMS = {
     "longer steps on slow ranks": Mechanism(
         {f"{SPEEDS}.MAX_LR_SCALE": 1.0}, [f"transformer | {UNEQUAL}", f"convnet | {UNEQUAL}"]
     ),
-    "squared weights without outer momentum": Mechanism(
-        {f"{SPEEDS}.SpeedWeighting._weight_at": lambda self, speed: max(self._min_weight, speed)},
-        [
-            f"convnet-plain | {UNEQUAL}",
-            f"convnet-plain | {VERY_UNEQUAL}",
-            f"regression-plain | {UNEQUAL}",
-        ],
-    ),
     "the limit of 1.25 on steps without outer momentum": Mechanism(
         {f"{SPEEDS}.MAX_LR_SCALE_WITHOUT_MOMENTUM": math.inf},
         [
@@ -131,19 +123,12 @@ MECHANISMS = {
             f"regression-plain | {UNEQUAL}",
         ],
     ),
-    "one fragment on a fast link without outer momentum": Mechanism(
-        {f"{CONTROLLER}.fewest_fragments": lambda *_: 4},
-        ["convnet-plain | 4 ranks", f"convnet-plain | {UNEQUAL}"],
-    ),
     "the least weight of a rank": Mechanism(
         {f"{SPEEDS}.MIN_TOTAL_WEIGHT": 1e-6},
         [f"convnet-plain | {VERY_UNEQUAL}", "transformer | 2 ranks, with a pause"],
     ),
     "nearly equal speeds count as equal": Mechanism(
         {f"{SPEEDS}.EQUAL_SPEED": 1.0}, ["transformer | 4 ranks", "words | 4 ranks"]
-    ),
-    "hysteresis of speeds": Mechanism(
-        {f"{SPEEDS}.TOLERANCE": 1.0}, [f"transformer | {VERY_UNEQUAL}", f"convnet | {VERY_UNEQUAL}"]
     ),
     "the window of speeds: 200 steps instead of 20": Mechanism(
         {f"{SPEEDS}.WINDOW_STEPS": 200.0},
@@ -159,11 +144,6 @@ MECHANISMS = {
         [f"{FORMAT}.RoundFormat.update_senders"],
     ),
     # Slow links
-    "more fragments on slow links": Mechanism(
-        {f"{CONTROLLER}.MAX_FRAGMENTS": 4},
-        ["transformer | 4 ranks, D = 19", "convnet | 4 ranks, D = 19"],
-        [f"{CONTROLLER}.CommunicationController._choose_dense_fragments"],
-    ),
     "int8": Mechanism(
         {f"{CONTROLLER}._INT8_LIMITS": dict.fromkeys(["fp32", "int8"], (math.inf, 0.0))},
         ["transformer | 4 ranks, D = 19", "convnet | 4 ranks, D = 19"],
@@ -196,15 +176,5 @@ MECHANISMS = {
         {f"{FORMAT}.UNSENT_LIFETIME_STEPS": math.inf},
         ["gpt | 4 ranks, D = 400", "convnet | 4 ranks, D = 400", "words | 4 ranks, D = 4,000"],
         [f"{FORMAT}.RoundFormat.decay.fget"],
-    ),
-    "the limit of that decay": Mechanism(
-        {f"{FORMAT}.MAX_DECAY_PER_TURN": math.inf},
-        [
-            "words | 4 ranks, D = 4,000",
-            "transformer | 4 ranks, D = 4,000",
-            "convnet | 4 ranks, D = 4,000",
-            "transformer | 2 ranks, D = 1,600, high latency",
-            "convnet | 2 ranks, D = 1,600, high latency",
-        ],
     ),
 }

@@ -7,10 +7,10 @@ from typing import Annotated
 
 from lasgd.commands.option_groups import FLATTEN
 from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
-from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import raise_on_sigint
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 
 HELP = (
     "Run the rendezvous server of a multi-host run on a machine that does not train.\n\nStart it "

@@ -13,11 +13,11 @@ from dataclasses import replace
 from lasgd.launcher.instrumentation.gain import format_time
 from lasgd.launcher.instrumentation.settings import DIFFERS, HAS_HELPED, ProgramSettings
 from lasgd.launcher.machine_link import MachineLink
-from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.command_process import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.notices import print_notice, record
 from lasgd.launcher.processes.supervisor import RankExit
 from lasgd.launcher.program_processes import ProgramProcesses, shell_code
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.system.signals import SIGKILL
 
 DEFAULT_WAIT_S = 120.0

@@ -18,7 +18,6 @@ from pathlib import Path
 
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import MachineRegistry
-from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.safe_output import print_error, print_line
 from lasgd.launcher.reachability import WSL_NAT, WSL_NAT_REMEDY, own_system
 from lasgd.library.common.errors import ConfigurationError, format_count, format_ranks
@@ -36,6 +35,7 @@ from lasgd.library.communication.rendezvous.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     MembershipService,
 )
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.system import private_files
 from lasgd.library.system.host import host_name
 from lasgd.library.system.terminal import quote_command

@@ -14,7 +14,6 @@ from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.lighthouse import Lighthouse, poll_until_signal
 from lasgd.launcher.machine_link import MachineLink
 from lasgd.launcher.machine_registry import leader_failure
-from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.launcher.processes.supervisor import (
     ROOT_CAUSE_TIMEOUT_S,
@@ -35,7 +34,7 @@ from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
 from lasgd.library.communication.network.store_client import StoreClient
 from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
-from lasgd.library.core.run_state.timeouts import LEADER_TIMEOUT_S
+from lasgd.library.core.run_state.timeouts import LEADER_TIMEOUT_S, POLL_INTERVAL_S
 from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.library.system.ports import reserve_port
 from lasgd.library.system.signals import SIGKILL

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 from lasgd.launcher.instrumentation.gain import MAX_TEXT_LENGTH
 from lasgd.launcher.invitation import Invitation
 from lasgd.launcher.machine_registry import SILENT_TIMEOUT_S, MachineReport, RunStatus
-from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.library.common.errors import ConfigurationError, LasgdError, PeerError, escape_controls
 from lasgd.library.common.protocol import check_protocol, encode
 from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.system.host import host_name
 
 RETRY_INTERVAL_S = 0.5

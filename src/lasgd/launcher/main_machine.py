@@ -7,9 +7,9 @@ import time
 from lasgd.launcher.instrumentation.gain import describe_end
 from lasgd.launcher.instrumentation.settings import ProgramSettings
 from lasgd.launcher.machine_registry import MachineRegistry
-from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.notices import print_notice, record
 from lasgd.launcher.program_processes import NO_STEP, ProgramProcesses, shell_code
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 
 LINGER_S = 1.0
 """How long the first machine stays for the others to learn the exit code."""

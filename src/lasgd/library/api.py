@@ -24,6 +24,7 @@ from lasgd.library.communication.rendezvous.lighthouse_client import LighthouseR
 from lasgd.library.communication.rendezvous.torchrun import wait_transport
 from lasgd.library.communication.transport.base import Transport
 from lasgd.library.config.averaging_config import AveragingConfig
+from lasgd.library.core.run_state.timeouts import ROUND_TIMEOUT_S
 from lasgd.library.planning import shared_settings, wait_plan, wait_synchronized
 from lasgd.library.recording.trackers import Tracker
 from lasgd.library.run_files import RunFiles, create_run_files
@@ -38,8 +39,6 @@ from lasgd.library.system.host import raise_open_file_limit
 if TYPE_CHECKING:
     from lasgd.library.recording.recorder import Recorder
 
-DEFAULT_TIMEOUT_S = 60.0
-
 
 def attach(
     model: nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module],
@@ -51,7 +50,7 @@ def attach(
     algorithm: str = "lasgd",
     adapt_steps: bool = True,
     weighting: Literal["samples", "shard"] | None = None,
-    timeout_s: float = DEFAULT_TIMEOUT_S,
+    timeout_s: float = ROUND_TIMEOUT_S,
     run: str | os.PathLike[str] | Recorder | None = None,
     trackers: Sequence[str | Tracker] = (),
     config: AveragingConfig | None = None,

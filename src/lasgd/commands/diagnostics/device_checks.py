@@ -16,12 +16,13 @@ from typing import Any
 import torch
 
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult, failure
-from lasgd.launcher.processes.child import POLL_INTERVAL_S, describe_exit
+from lasgd.launcher.processes.child import describe_exit
 from lasgd.library.common import devices
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.communication.network.interfaces import LOOPBACK
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 
 TRIAL = ("-P", "-m", "lasgd.commands.diagnostics.device_trial")
 TIMEOUT_S = 180.0

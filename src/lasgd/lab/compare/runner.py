@@ -11,10 +11,11 @@ from pathlib import Path
 
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun
 from lasgd.lab.compare.results import RunResult, read_result
-from lasgd.launcher.processes.child import POLL_INTERVAL_S, ChildProcess, wait_stopped
+from lasgd.launcher.processes.child import ChildProcess, wait_stopped
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.signals import signal_handler
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.run_folder.lock import is_locked, lock_folder
 from lasgd.library.run_folder.records import (
     is_finished,

@@ -16,10 +16,9 @@ from typing import Any
 
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import signal_handler
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.system.process_groups import ProcessGroup
 from lasgd.library.system.signals import signal_name
-
-POLL_INTERVAL_S = 0.05
 
 
 class ChildProcess(ProcessGroup):

@@ -16,10 +16,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-from lasgd.launcher.processes.child import POLL_INTERVAL_S
 from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE, record_error
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.rank_state_file import STATE_FILE, pid_file
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.system import signals
 from lasgd.library.system.process_groups import die_with_parent
 

@@ -26,7 +26,7 @@ from lasgd.library.core.replica.replica_hooks import ReplicaHooks
 from lasgd.library.core.replica.write_detector import WriteDetector
 from lasgd.library.core.run_state.run_budget import UNLIMITED_SAMPLES
 from lasgd.library.core.run_state.run_state import SharedRunState
-from lasgd.library.core.run_state.timeouts import THREAD_TIMEOUT_S
+from lasgd.library.core.run_state.timeouts import ROUND_TIMEOUT_S, THREAD_TIMEOUT_S
 from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.core.update_rule.optimizer_rules import Rule, groups_with_rules, rule_of
@@ -44,7 +44,6 @@ from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverri
 from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks, in_use_test
 from lasgd.library.runtime.optimizer.overwrite_probe import OverwriteProbe
 
-ROUND_TIMEOUT_S = 60.0
 MIN_RANKS_FOR_MOMENTUM = 3
 """Outer momentum gains nothing with two ranks, and what it holds is lost when a generation ends."""
 MAX_UNDIVIDED_ELEMENTS = 2**22

@@ -95,7 +95,7 @@ def test_the_statistics_of_normalization_layers_are_no_writes_and_hide_none():
 
 
 def test_a_large_bfloat16_tensor_is_summed_without_being_converted_whole():
-    limit = write_detector.MAX_CONVERTED_ELEMENTS
+    limit = write_detector.CPU_TILE_SIZE
     layout = FlatLayout(nn.ParameterList([torch.ones(3 * limit + 5, dtype=torch.bfloat16)]))
     with torch.profiler.profile(profile_memory=True) as profile:
         WriteDetector(layout)

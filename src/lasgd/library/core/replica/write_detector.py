@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.library.common import devices
+from lasgd.library.core.collectives.codec_implementations import CPU_TILE_SIZE
 from lasgd.library.core.tensors.flat_layout import FlatLayout, MemoryWatch, Section, TensorSlot
 
 RELATIVE_TOLERANCE = 1e-6
@@ -31,9 +32,6 @@ SAMPLED_ELEMENTS = 128
 MAX_SUMMED_ELEMENTS = 2**24
 """Of a larger embedding table with sparse gradients, only evenly spaced rows are summed, because
 reading all of it would take far longer than the step."""
-
-MAX_CONVERTED_ELEMENTS = 2**17
-"""A CPU converts a 16-bit tensor before it sums it, which for a whole tensor fragments the heap."""
 
 
 class WriteDetector:
@@ -188,7 +186,8 @@ def _is_large(slot: TensorSlot) -> bool:
 def _sum_on_cpu(values: Tensor, dtype: torch.dtype) -> Tensor:
     if values.dtype == dtype:
         return values.sum()
-    rows = max(1, MAX_CONVERTED_ELEMENTS * len(values) // values.numel())
+    # A CPU converts a 16-bit tensor before it sums it, which for a whole one fragments the heap.
+    rows = max(1, CPU_TILE_SIZE * len(values) // values.numel())
     return torch.stack([part.sum(dtype=dtype) for part in values.split(rows)]).sum()
 
 

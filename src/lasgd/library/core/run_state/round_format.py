@@ -33,9 +33,8 @@ MIN_BUFFER_COST_ROUNDS = 3
 rounds."""
 
 UNSENT_LIFETIME_STEPS = 250.0
-MAX_DECAY_PER_TURN = 1.5
-"""Progress that sparse rounds have not sent decays by 1 / e in this many local steps, but no faster
-than this while an average element waits for its turn (docs/design/0056-thin-links.md)."""
+"""Progress that sparse rounds have not sent decays by 1 / e in this many local steps
+(docs/design/0056-thin-links.md)."""
 
 
 class RoundFormat:
@@ -117,7 +116,7 @@ class RoundFormat:
             return 0.0
         paced_steps = self.controller.fragments * self._pace.steps_per_round
         cycle_steps = max(paced_steps, self._cycle_steps(codec))
-        return min(cycle_steps / UNSENT_LIFETIME_STEPS, MAX_DECAY_PER_TURN / codec.sparsity)
+        return min(cycle_steps / UNSENT_LIFETIME_STEPS, 1.0)
 
     @property
     def transfer_s(self) -> float:

@@ -7,6 +7,9 @@ import time
 POLL_INTERVAL_S = 0.05
 """How often a thread that waits for another one checks whether the run has ended or failed."""
 
+ROUND_TIMEOUT_S = 60.0
+"""The default timeout of one averaging round."""
+
 THREAD_TIMEOUT_S = 2.0
 """The maximum time for which closing a run waits for each background thread."""
 

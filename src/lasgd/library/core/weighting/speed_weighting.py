@@ -15,8 +15,7 @@ rules of outer_momentum.py. Equal ranks have w_i = f_i = 1 and N = n, and a rank
 approaches w_i = f_i = N = 1. docs/explanation/theory.md derives the square root.
 
 Outer momentum makes local steps several times shorter than the user's, which leaves room for f_i.
-Without it, SGD can diverge at a slightly higher learning rate. The rule is then w_i = v_i^2 and
-f_i = c, which keeps c near 1.
+Without it, SGD can diverge at a slightly higher learning rate. f_i then has a far lower limit.
 
 A rank is slower only if both its recent step count and its reported step time say so. The count
 alone would discount the steps of a rank that has just paused, and the step time alone would trust
@@ -47,8 +46,6 @@ MIN_TIMED_STEPS = 4
 
 EQUAL_SPEED = 0.75
 """A rank that reaches this fraction of the highest speed counts as equally fast."""
-TOLERANCE = 1.2
-"""A speed is kept while it is within this factor of the measured one."""
 
 MIN_TOTAL_WEIGHT = 0.25
 """No weight is below this divided by the world size. That limits how far a rank can dominate the
@@ -86,9 +83,8 @@ class SpeedWeighting:
     def __init__(self, is_enabled: bool, has_outer_momentum: bool = True):
         """Unless it `is_enabled`, all ranks count as equally fast."""
         self._is_enabled = is_enabled
-        self._has_outer_momentum = has_outer_momentum
+        self._max_lr_scale = MAX_LR_SCALE if has_outer_momentum else MAX_LR_SCALE_WITHOUT_MOMENTUM
         self._recent = RecentSteps(WINDOW_STEPS, INITIAL_STEPS)
-        self._min_weight = 0.0
         # A missing rank has the value 1. The dicts are replaced instead of modified, because other
         # threads read them.
         self._counted_speeds: dict[int, float] = {}
@@ -98,7 +94,7 @@ class SpeedWeighting:
     def weight(self, rank: int, has_update: bool = True) -> float:
         """Returns the weight of a rank in the mean, which is 1 for the fastest ranks."""
         if not has_update:
-            return self._weight_at(self._counted_speeds.get(rank, 1.0))
+            return self._counted_speeds.get(rank, 1.0)
         return self._weights.get(rank, 1.0)
 
     def lr_scale(self, rank: int) -> float:
@@ -139,9 +135,11 @@ class SpeedWeighting:
             self._lr_scales = {}
             return
 
-        self._min_weight = MIN_TOTAL_WEIGHT / len(members)
+        min_weight = MIN_TOTAL_WEIGHT / len(members)
         measured = {rank: count / highest for rank, count in counts.items()}
-        self._update_counted_speeds(measured)
+        self._counted_speeds = {
+            rank: max(min_weight, speed) for rank, speed in measured.items() if speed < EQUAL_SPEED
+        }
         step_s = dict(zip(members, table[:, RankStatusField.STEP_S].tolist(), strict=True))
         fastest_step_s = max(step_s[rank] for rank in members if rank not in self._counted_speeds)
         speeds = dict.fromkeys(members, 1.0)
@@ -149,31 +147,12 @@ class SpeedWeighting:
             is_slower = 0 < fastest_step_s < EQUAL_SPEED * step_s[rank]
             if is_slower and totals[rank] >= MIN_TIMED_STEPS:
                 speeds[rank] = max(measured[rank], fastest_step_s / step_s[rank])
-        self._update_weights(speeds)
+        self._update_weights(speeds, min_weight)
 
-    def _update_counted_speeds(self, measured: Mapping[int, float]) -> None:
-        speeds = {}
-        for rank, speed in measured.items():
-            if speed >= EQUAL_SPEED:
-                continue
-            # A slow rank's count jumps at each of its steps, and its speed should not.
-            previous = self._counted_speeds.get(rank, 1.0)
-            is_close = previous / TOLERANCE <= speed <= previous * TOLERANCE
-            speeds[rank] = max(self._min_weight, previous if is_close else speed)
-        self._counted_speeds = speeds
-
-    def _weight_at(self, speed: float) -> float:
-        weight = speed if self._has_outer_momentum else speed * speed
-        return max(self._min_weight, weight)
-
-    def _update_weights(self, speeds: Mapping[int, float]) -> None:
-        weights = {rank: self._weight_at(speed) for rank, speed in speeds.items()}
-        if self._has_outer_momentum:
-            max_scale = MAX_LR_SCALE
-            scales = {rank: min(max_scale, 1 / math.sqrt(w)) for rank, w in weights.items()}
-        else:
-            max_scale = MAX_LR_SCALE_WITHOUT_MOMENTUM
-            scales = dict.fromkeys(weights, 1.0)
+    def _update_weights(self, speeds: Mapping[int, float], min_weight: float) -> None:
+        weights = {rank: max(min_weight, speed) for rank, speed in speeds.items()}
+        max_scale = self._max_lr_scale
+        scales = {rank: min(max_scale, 1 / math.sqrt(w)) for rank, w in weights.items()}
         progress = math.fsum(speeds[rank] * scales[rank] * weights[rank] for rank in speeds)
         common = math.fsum(weights.values()) / progress
         self._weights = weights

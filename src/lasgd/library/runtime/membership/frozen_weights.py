@@ -24,7 +24,7 @@ from lasgd.library.communication.network.message_stream import Message
 from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.rendezvous.eviction_timeout import MAX_EVICTION_S
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.transport.peers import Peers
+from lasgd.library.communication.transport.peers import POLL_INTERVAL_S, Peers
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 from lasgd.library.core.status.status_header import RankStatusField
 from lasgd.library.core.tensors.model_reader import ModelReader
@@ -34,7 +34,6 @@ from lasgd.library.runtime.membership.broadcast import wait_broadcast, wait_resi
 from lasgd.library.runtime.monitoring.stats import RankStatusHistory
 
 CHANNEL = "frozen weights"
-POLL_INTERVAL_S = 0.1
 
 MIN_QUEUEING_S = 0.04
 """A transfer may always delay other packets on its link by this much, however short rounds are."""

@@ -37,8 +37,6 @@ from lasgd.library.runtime.monitoring.stall_detector import StallDetector
 WINDOW_S = 10.0
 """Throughput is measured over the last one to two windows of this many seconds."""
 
-MAX_FLAT_RANKS = 32
-"""The most ranks in `TrainingStats.flat`, because trackers plot one curve per value."""
 
 State = Literal["training", "stalled", "recovering", "left"]
 
@@ -118,11 +116,11 @@ class TrainingStats:
     def flat(self) -> dict[str, float]:
         """Returns all known numbers by keys like `run/loss` and `rank 0/steps_per_s`, for loggers.
 
-        `state` is replaced by `is_training`, which is 1 or 0. Only the first 32 ranks are included.
+        `state` is replaced by `is_training`, which is 1 or 0.
         """
         values = _numeric_fields(self, "run")
         values["run/lost_ranks"] = len(self.lost)
-        for row in self.ranks[:MAX_FLAT_RANKS]:
+        for row in self.ranks:
             values |= _numeric_fields(row, f"rank {row.rank}")
             values[f"rank {row.rank}/is_training"] = int(row.state == "training")
         return values
