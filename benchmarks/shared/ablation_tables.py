@@ -34,7 +34,7 @@ def _change(pairs: Sequence[Pair], key: str) -> str:
     """Formats the mean increase of a figure without the mechanism. None stands for divergence."""
     ratios = [(without[key] or math.inf) / (default[key] or math.inf) for without, default in pairs]
     percent = 100 * (fmean(ratios) - 1)
-    return f"{percent:+.1f} %" if math.isfinite(percent) else "diverges"
+    return f"{percent:+.1f} %" if percent < 1000 else "diverges"
 
 
 def ablation_rows(results: Mapping[str, Result], study: str) -> Iterator[Sequence[str]]:

@@ -66,10 +66,11 @@ def test_a_larger_budget_continues_from_the_final_model_and_keeps_it(
     # `load_file` maps the file, and Windows does not replace a file while it is mapped.
     finished = load((tmp_path / "model.safetensors").read_bytes())
     after = raise_any(launch(tmp_path, 5, ranks_after))
-    assert all(
-        torch.equal(each["first"], before[0]["last"]) and list(each["lrs"]) == [2, 3, 4]
-        for each in after
-    )
+    for each in after:
+        assert torch.equal(each["first"], before[0]["last"])
+        # If the run has finished while its leader was in epoch 0, epoch 1 follows without batches.
+        assert list(each["lrs"]) in ([2, 3, 4], [1, 2, 3, 4])
+        assert each["lrs"][2] == pytest.approx(LR * math.cos(math.pi / 5) ** 2)
     seen = sum((each["seen"] for each in after), Counter())
     assert min(seen[number] for number in range(N)) == 3
     record = read_run(tmp_path)

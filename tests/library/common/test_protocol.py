@@ -94,7 +94,7 @@ def test_a_short_message_cannot_inflate_without_limit():
     [
         ("SAMPLES", math.nan),
         ("STEP_S", 5e-324),
-        ("FRAGMENTS", 1e9),
+        ("IS_TYPICAL", 1e9),
         ("UNHEALTHY", 9),
         ("ELAPSED_S", math.inf),
     ],

@@ -90,6 +90,7 @@ def test_one_command_replays_a_seed_in_another_process():
                 (Fault("join", (1,), 4.0),),
                 Workload(samples=30, saves=False),
                 (0.5,),
+                seed=3,
                 preemption_rate=1.0,
             ),
         ),
