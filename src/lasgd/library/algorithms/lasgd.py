@@ -144,13 +144,13 @@ def average_fragment(
     exponents = run_state.scales.exponents
     sent = replica.snapshot_of_copy(fragment, momentum, exponents)
     sent = weighted_by_speed(sent, replica, run_state)
-    if any(beta for _, beta in sent.momenta):  # otherwise every step reaches the mean in full
+    # With outer momentum, sparse rounds discard the fraction `decay` of the unsent progress.
+    if any(beta for _, beta in sent.momenta):
         sent = replace(sent, decay=run_state.round_format.decay)
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
-    # sent. A sparse round has no boost, and multiplies the update of m by 1 / (1 - beta) instead of
-    # adding outer momentum. What it leaves out decays slowly
-    # (core/collectives/compressed_all_reduce.py).
+    # sent. A sparse round has no boost, and multiplies the update of m by a gain of at least
+    # 1 / (1 - beta) instead of adding outer momentum (core/collectives/compressed_all_reduce.py).
     outcome = yield AllReduceMean(sent)
     if isinstance(outcome, FailedResponse):
         # Nothing is lost, because the local steps are still in x_i. The next WaitNextRound either

@@ -125,7 +125,7 @@ class ExternalWrites:
         )
 
     @property
-    def spoils_return(self) -> bool:
+    def has_written_while_rejoining(self) -> bool:
         """Whether a returning rank has written, so that it must copy the mean instead.
 
         Its corrections may hold the leader's write, which would then count twice.
@@ -135,7 +135,7 @@ class ExternalWrites:
     def end(self) -> None:
         """Gives up on a pending write, which the final average treats like a local step."""
         self.collect()
-        if self.is_holding or self.spoils_return:
+        if self.is_holding or self.has_written_while_rejoining:
             self.too_late = sorted(self.pending)
         self.pending.clear()
 

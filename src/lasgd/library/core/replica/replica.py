@@ -175,7 +175,7 @@ class Replica:
                     entry.read_copy()  # s <- copy of x + r
                     self.fences.after_communicator_access()
 
-            if self.writes.spoils_return:
+            if self.writes.has_written_while_rejoining:
                 self.recovery.start(Health.JOINING)
             is_usable = has_copy and self._check_copy(entry, exponents or {})
             if not is_usable:
@@ -328,7 +328,7 @@ class Replica:
         """Offers the plain mean to the `on_mean` hook, as a function that it need not call."""
         latest = self.latest_mean
         if is_sparse and latest is not None:
-            # A sparse round has multiplied the update of the mean by the gain 1 / (1 - beta).
+            # A sparse round has multiplied the update of the mean by its gain.
             self.hooks.on_mean(views, partial(latest.without_gain, views, mean, momenta))
         else:
             self.hooks.on_mean(views, mean.detach)
@@ -420,7 +420,7 @@ class Replica:
             return False
         if self.is_recovering:  # a part of the mean would mix good weights with bad ones
             return False
-        if self.writes.spoils_return:  # the next snapshot starts another recovery
+        if self.writes.has_written_while_rejoining:  # the next snapshot starts another recovery
             return False
         return self.hooks.may_merge(self.store.pending)
 

@@ -77,8 +77,8 @@ threads act on it."""
 class SharedRunState:
     """The progress, schedule and membership of a run, of which every rank has an equal copy.
 
-    Any thread may read the attributes, also those of the parts, but only methods change them.
-    During training, only the thread that runs the algorithm's rounds calls those methods.
+    Any thread may read the attributes, also those of the parts, but only this class and its parts
+    assign them. During training, they do so only on the thread that runs the algorithm's rounds.
     """
 
     # With slots, assigning a part's attribute to this object by mistake raises AttributeError.
