@@ -196,8 +196,10 @@ class RankLauncher:
             is_reachable = link.is_reachable  # read first, because the last reply precedes a loss
             if link.status.exit_code is not None:
                 return link.status.summary
-            # The lighthouse is gone, and the leader was still running on its machine.
-            if not is_reachable and leader is not None and leader in link.status.host_ranks:
+            # The lighthouse is gone, and the leader was still running on its machine. A status from
+            # before the end does not show that, because this machine may have been disconnected.
+            was_running = link.status.has_ended and leader in link.status.host_ranks
+            if not is_reachable and leader is not None and was_running:
                 return leader_failure(leader)
             if not is_reachable or time.perf_counter() > deadline_s:
                 break
