@@ -304,7 +304,8 @@ class VirtualCluster:
             process = self._random.choice(ranks)
             self._record(process, "killed")
             self._end_rank(process)
-            if not self.history.ranks[self._numbers[process]].is_asked_to_leave:
+            rank = self.history.ranks.get(self._numbers[process])  # scripts.py keeps no history
+            if rank is not None and not rank.is_asked_to_leave:
                 self._later(
                     0.5, functools.partial(self._start_rank, self._launchers[process.machine])
                 )

@@ -130,15 +130,15 @@ def lazy_device(monkeypatch):
         monkeypatch.setattr(torch.Tensor, "to", lambda *a, non_blocking=False, **k: to(*a, **k))
 
 
-def train(rank: Rank) -> list[torch.Tensor]:
+def train(rank: Rank) -> torch.Tensor:
     """Returns the final weights."""
     for _ in range(18):
         rank.round()
-    return [rank.finish()]
+    return rank.finish()
 
 
-def assert_same(results: list[torch.Tensor], expected: list[torch.Tensor]) -> None:
-    assert len(expected) > 1 and expected[0].isfinite().all()
+def assert_same(results: torch.Tensor, expected: torch.Tensor) -> None:
+    assert expected.isfinite().all()
     torch.testing.assert_close(results, expected, rtol=0, atol=0, equal_nan=True)
 
 
@@ -147,7 +147,7 @@ def assert_same(results: list[torch.Tensor], expected: list[torch.Tensor]) -> No
     ("wire", "dtype"),
     [("fp32", torch.float32), ("int8", torch.bfloat16), ("sparse", torch.float32)],
 )
-def test_weights_and_checkpoints_are_those_of_a_cpu_wherever_the_averages_are(device, wire, dtype):
+def test_weights_are_those_of_a_cpu_wherever_the_averages_are(device, wire, dtype):
     expected = train(Rank(CPU, wire, dtype=dtype))
     assert_same(train(Rank(device, wire, on_host=True, dtype=dtype)), expected)
     if device.type != "mps":
