@@ -110,7 +110,7 @@ def test_a_second_rank_helps_an_unchanged_program_writes_no_file_and_may_fail(la
     with lasgd("run", *HOSTING, "--ranks", "2", "--", *command) as run:
         run.wait_printed("the main program is helped")
         (folder / "fail").touch()
-        run.wait_printed("has left")
+        run.wait_printed("has failed")
         (folder / "stop").touch()
         run.wait_exit(0)
     assert not (folder / "helper.pt").exists()

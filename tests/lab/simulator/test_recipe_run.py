@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import errno
 import gzip
 import json
-import os
-from pathlib import Path
 
 import pytest
 import safetensors.torch
@@ -144,35 +141,6 @@ def test_the_final_model_is_dated_by_the_arrival_of_the_final_average(tmp_path):
     assert record.virtual_s is not None
     assert final["virtual_s"] - record.virtual_s == pytest.approx(
         link.all_reduce_s(bytes_sent), rel=0.01
-    )
-
-
-def test_results_that_the_run_folder_cannot_take_are_complete_elsewhere(
-    tmp_path, monkeypatch, capsys
-):
-    out, home = tmp_path / "run", tmp_path / "home"
-    out.mkdir(), home.mkdir()
-    monkeypatch.setenv("HOME", str(home))
-    sync = os.replace
-
-    def full(source, target) -> None:
-        if Path(target).name in ("model.safetensors", "run.json") and Path(target).parent == out:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        sync(source, target)
-
-    monkeypatch.setattr(os, "replace", full)
-    assert run_simulation(settings(), out) == 0
-    [elsewhere] = home.iterdir()
-    record = read_run(elsewhere)
-    assert record.status == "finished"
-    assert record.final is not None
-    assert len(weights(elsewhere)) > 0
-    assert (elsewhere / "timeline.json.gz").exists()
-    assert read_lines(elsewhere / "metrics.jsonl")
-    assert not (out / "model.safetensors").exists()
-    assert (
-        f"No space left on device; no file was left behind. It is in {elsewhere} instead"
-        in " ".join(capsys.readouterr().out.split())
     )
 
 

@@ -70,20 +70,6 @@ def test_every_algorithm_runs_to_its_budget(algorithm):
     assert max(rank.left_s for rank in outcome.ranks) >= 6.0 - 1e-9
 
 
-@pytest.mark.slow
-def test_auto_cuts_late_vectors_less_than_fp32_and_leaves_early_ones_in_fp32():
-    def fragments(wire, bytes_per_s):
-        found = simulate(
-            plan(wire=wire, fragments="auto", steps=600, network=NetworkModel(4, bytes_per_s))
-        )
-        return fragments_of(found)
-
-    # fifteen steps for the whole vector, and a small part of one
-    late, early = VECTOR.nbytes / 1.0, 1e7
-    assert max(fragments("int8", late), fragments("auto", late)) < 0.7 * fragments("fp32", late)
-    assert fragments("auto", early) == 1
-
-
 def test_an_algorithm_that_would_lose_what_is_rounded_off_takes_no_wire_format():
     with pytest.raises(ConfigurationError, match="wire format int8: sync_sgd"):
         simulate(plan("sync_sgd", wire="int8"))

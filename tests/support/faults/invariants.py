@@ -148,6 +148,7 @@ class History:
         self._schedule, self._workload = schedule, schedule.workload
         self._taken = 0
         self._trained_samples: set[int] = set()
+        self._broadcast_origins: set[float] = set()  # whose initial weights another process has
         self._generations: set[str] = set()
         self._max_world_size = 1
         self._checkpoints: dict[int, int] = {}  # the samples of the newest one on each machine
@@ -224,7 +225,9 @@ class History:
         if self._finished_in_run and is_unreported and not has_joined:
             self._finished_in_run = []
         rank.rank, rank.held = number, certain
-        if (has_joined or resumed_samples) and origin == rank.process:
+        if origin != rank.process:
+            self._broadcast_origins.add(origin)
+        if (has_joined or resumed_samples) and origin not in self._broadcast_origins:
             raise Violation(
                 "no step without the model", f"process {rank.process} still has its initial weights"
             )

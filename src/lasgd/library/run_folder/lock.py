@@ -81,11 +81,13 @@ def prepare_run_folder(out: Path, resumes: bool = False) -> Iterator[None]:
 def check_unused(out: Path) -> None:
     """Raises ConfigurationError if `out` has a checkpoint, results or other programs' files."""
     has_results = (out / "model.safetensors").exists() or is_finished(out)
-    if has_results or has_checkpoint(out) or _has_foreign_files(out):
+    if has_checkpoint(out):
         raise ConfigurationError(
             f"--out: {out} is not empty. Name another folder, remove it, or continue its run with "
             "lasgd train --resume."
         )
+    if has_results or _has_foreign_files(out):
+        raise ConfigurationError(f"--out: {out} is not empty. Name another folder or remove it.")
 
 
 def _has_foreign_files(folder: Path) -> bool:

@@ -327,9 +327,7 @@ def test_a_compiled_model_sees_merges_and_is_not_compiled_again():
         )
 
     attached = raise_any(wait_all([lambda: make(0), lambda: make(1)]))
-    with torch.no_grad():
-        for p in models[1].parameters():
-            p.add_(1.0)  # unequal, after the broadcast
+    optimizers[1].param_groups[0]["lr"] = 0.1  # so only a merge can change rank 0's model
     x, y = batch(0)
     compiled = torch.compile(models[0], backend=backend)
     first = compiled(x).detach().clone()

@@ -100,6 +100,7 @@ class DDPGradientSync(RuntimeComponent):
         self._waits: list[tuple[float, float]] = []  # since the latest local step
         self._is_reduced = False  # whether the current gradients have been all-reduced
         self._forward_begin_s: float | None = None  # set while DDP prepares the forward pass
+        self._is_finished = False
         self._is_closed = False
 
         self._ddp = _ReleasableDDP(model, gradient_group, self._forward)
@@ -169,6 +170,10 @@ class DDPGradientSync(RuntimeComponent):
         buffers = [buffer for name, buffer in self._model.named_buffers() if name not in local]
         wait_broadcast(self._context.group, buffers, self._context.timeout_s)
 
+    def finish(self) -> None:
+        """Stops the all-reduces of gradients, which the other ranks would no longer join."""
+        self._is_finished = True
+
     def close(self) -> None:
         """Releases the process group. Afterwards the wrapper calls the plain model."""
         if self._is_closed:
@@ -222,6 +227,9 @@ class DDPGradientSync(RuntimeComponent):
         tensor = bucket.buffer().div_(self._context.group.world_size)
         gpus = [tensor.device] if devices.has_streams(tensor.device) else []
         future = torch.futures.Future(devices=gpus)
+        if self._is_finished:  # the optimizer's hook refuses this step
+            future.set_result(tensor)
+            return future
         ready_s = time.perf_counter()
         handle = None
         try:
