@@ -39,10 +39,11 @@ def flood(server: StoreServer, source: str, stack: contextlib.ExitStack) -> int:
             connection = socket.create_connection(
                 sockets.parse_address(server.address), 0.05, (source, 0)
             )
+            # If blocking begins between the SYN and the ACK, only the client is connected.
+            stack.enter_context(connection).settimeout(LIMIT_S)
+            connection.recv(1)  # ZeroMQ's greeting
         except TimeoutError:
             return count
-        stack.enter_context(connection).settimeout(LIMIT_S)
-        connection.recv(1)  # ZeroMQ's greeting
     pytest.fail("the flood was not limited")
 
 
