@@ -136,7 +136,8 @@ def load_weights(module: nn.Module, path: Path) -> None:
     """Loads the state dict in a safetensors file into `module`."""
     # A safetensors file holds only tensors, so any extra state keeps its initial value.
     state = module.state_dict()  # which also has the versions that some layers need for loading
-    for key in [key for key, value in state.items() if isinstance(value, Tensor)]:
+    tensor_keys = [key for key, value in state.items() if isinstance(value, Tensor)]
+    for key in tensor_keys:  # so that a tensor that the file lacks is an error
         del state[key]
     state.update(safetensors.torch.load(path.read_bytes()))
     module.load_state_dict(state)

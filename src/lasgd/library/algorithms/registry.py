@@ -89,7 +89,7 @@ class Algorithm:
             return 1
         if requested != "auto":
             return requested
-        # Fragments save memory, and bits of the sparse format. A tiny model needs neither.
+        # Fragments save memory and make sparse rounds cheaper. A tiny model needs neither.
         if self.keeps_mean or elements >= MIN_SPARSE_ELEMENTS:
             return MIN_FRAGMENTS
         return 1
