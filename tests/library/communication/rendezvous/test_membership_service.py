@@ -416,6 +416,18 @@ def test_who_was_away_until_all_others_were_done_ends_without_a_model_of_its_own
     assert third.told == {"has_ended": True}
 
 
+def test_a_generation_that_still_trains_is_ended_when_an_earlier_one_completes_the_run():
+    server = running(initial_size=2)
+    first, second = server.ranks
+    server.lose(second)
+    server.leave_generation(first)
+    assert not first.beat()["has_failed"]
+    second.ask("end", is_ending=True, is_complete=True)
+    assert first.beat()["has_failed"]
+    server.leave_generation(first)
+    assert first.told == {"has_ended": True}
+
+
 def test_one_that_has_not_heard_that_all_are_done_is_told_so():
     server = running(initial_size=2)
     first, second = server.ranks

@@ -205,11 +205,13 @@ class MembershipService:
             other.is_waiting for other in self._processes.values()
         )
         is_outdated = status.generation != self._generation
-        has_failed = self._is_ready and (self._has_failed or is_outdated)
+        is_interrupted = self._has_failed or is_outdated
+        # The other side of a partition can complete the run while this generation still trains.
+        is_interrupted |= self._is_complete and not process.is_ending
         if self._is_ready and process.generation != self._generation:
             reply["is_excluded"] = True
         reply["is_change_requested"] = is_change_requested
-        reply["has_failed"] = has_failed
+        reply["has_failed"] = self._is_ready and is_interrupted
         _send(answer, reply)
 
     def _handle_next_generation(self, status: RankStatus, answer: ReplyCallback) -> None:
@@ -332,7 +334,8 @@ class MembershipService:
     def _is_too_late(self, process: RegisteredProcess) -> bool:
         """Returns whether training has finished and `process` cannot get the final average."""
         if self._is_complete:
-            return not process.is_complete and process.generation != self._generation
+            has_taken_part = process.is_ending and process.generation == self._generation
+            return not process.is_complete and not has_taken_part
         if not self.has_ended or process.is_ending or self._is_in_current_generation(process):
             return False
         if not process.generation:
