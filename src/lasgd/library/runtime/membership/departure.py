@@ -24,10 +24,6 @@ from lasgd.library.core.status.rank_counters import RankRequestFlags
 from lasgd.library.core.status.replica_health import Health
 from lasgd.library.core.status.status_header import flags_by_rank
 
-MAX_CYCLES_WITHOUT_UPDATES = 3
-"""For this many cycles, a rank that leaves sparse rounds repeats those in which another rank has
-sent no update."""
-
 
 class Departure:
     """Tracks which elements a rank has sent completely since its last local step.
@@ -58,10 +54,10 @@ class Departure:
         if sent.purpose is RoundPurpose.STATUS or not sent.has_update:
             return
         # A rank that sends no update keeps the compression errors of this rank's steps, instead of
-        # averaging them.
+        # averaging them. It has an update after its next step, which can be many rounds away.
         assert mean.header is not None
         lacks_updates = flags_by_rank(mean.header.numpy(), RankRequestFlags.NO_UPDATE).any()
-        may_repeat = self._rounds <= MAX_CYCLES_WITHOUT_UPDATES * len(self._replica.fragments)
+        may_repeat = time.perf_counter() - self._loop_ended_s < MAX_DEPARTURE_S / 2
         is_sparse = self._run_state.round_format.is_sparse
         if lacks_updates and may_repeat and is_sparse:
             return
