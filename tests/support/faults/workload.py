@@ -2,9 +2,9 @@
 
 Its model records the steps that it holds.
 
-Every step of every process adds 1 to an element that no other step touches. Averaging dilutes that
-value, and no wire format turns a zero into anything else. So the nonzero elements are the set of
-steps that a model holds. Such sets are integers with one bit per step.
+Every step of every process adds about 1 to an element that no other step touches. Averaging dilutes
+that value, and no wire format turns a zero into anything else. So the nonzero elements are the set
+of steps that a model holds. Such sets are integers with one bit per step.
 """
 
 from __future__ import annotations
@@ -82,6 +82,9 @@ class StepSetModel(torch.nn.Module):
         if matrix_size:
             self.matrix = torch.nn.Parameter(torch.zeros(matrix_size, matrix_size))
         self.elements = np.arange(size) * STRIDE % size
+        # If all steps had one length, a compression error that cancels one of them exactly would
+        # cancel its neighbours too, and they would look lost.
+        self.lengths = np.random.default_rng(0).uniform(1.0, 1.1, size)
 
     def compute_matrix_gradient(self) -> None:
         """Trains the matrix to reproduce random inputs."""
@@ -100,7 +103,7 @@ class StepSetModel(torch.nn.Module):
         }
 
     def weights_by_step(self) -> dict[int, float]:
-        values = _numpy(self.steps)[self.elements]
+        values = _numpy(self.steps)[self.elements] / self.lengths
         return {step: float(values[step]) for step in np.flatnonzero(values).tolist()}
 
     def digest(self) -> str:
@@ -232,7 +235,7 @@ def _take_steps(
         step = process * workload.max_steps + number if number < workload.max_steps else None
         model.steps.grad.zero_()
         if step is not None:
-            _numpy(model.steps.grad)[model.elements[step]] = -1.0
+            _numpy(model.steps.grad)[model.elements[step]] = -model.lengths[step]
         if workload.matrix_size:
             model.compute_matrix_gradient()
         record("computed", step=step, samples=batch if workload.shares_data else [])

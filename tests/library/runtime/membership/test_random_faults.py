@@ -20,7 +20,7 @@ from resilience import random_faults
 from simulated_devices import also_on_devices
 
 SLOW_SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 40)]
-FORMER_FAILURES = [1857, 2403, 2873, 4720, 8351]
+FORMER_FAILURES = [1857, 2224, 2403, 2873, 4720, 4908, 8351, 9552]
 """Seeds that have once violated an invariant."""
 
 
