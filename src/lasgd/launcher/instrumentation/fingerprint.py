@@ -45,8 +45,10 @@ PACKAGES = (
 """Their versions are compared, together with those of the packages that define the model."""
 _IMPLEMENTATION_OPTIONS = {"foreach", "fused", "capturable", "differentiable"}
 
-_COMMENT = re.compile(rb"(^|[ \t])#[^\n\"']*$|^[ \t]*#.*$", re.MULTILINE)
-_QUOTED_PATH = re.compile(rb"""(["'])[\w .:~-]*[/\\][\w .:~/\\-]*\1""")
+# A repository has megabytes of modules, and a pattern is fast only if it starts with a literal.
+_COMMENT_LINE = re.compile(rb"\n[ \t]*+#.*")
+_TRAILING_COMMENT = re.compile(rb"#(?<=[ \t]#)[^\n\"']*+$", re.MULTILINE)
+_QUOTED_PATH = re.compile(rb"""(["'])[\w .:~-]*+[/\\][\w .:~/\\-]*+\1""")
 
 
 def take_fingerprint(
@@ -112,8 +114,9 @@ def _digest_sources(command: Sequence[str]) -> Iterator[tuple[str, int]]:
     files |= {f"file {number} of the command": path for number, path in enumerate(paths, 1)}
     for name, path in files.items():
         with contextlib.suppress(OSError), path.open("rb") as file:
-            text = file.read(MAX_SOURCE_BYTES).replace(b"\r", b"")
-            text = _QUOTED_PATH.sub(b"", _COMMENT.sub(b"", text))
+            text = b"\n" + file.read(MAX_SOURCE_BYTES).replace(b"\r", b"")
+            for ignored in (_COMMENT_LINE, _TRAILING_COMMENT, _QUOTED_PATH):
+                text = ignored.sub(b"", text)
             lines = filter(None, map(bytes.rstrip, text.splitlines()))
             yield name, zlib.crc32(b"\n".join(lines))
 
