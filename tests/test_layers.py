@@ -75,6 +75,14 @@ def test_the_recipe_trains_through_the_public_api_alone():
             assert not re.search(r"averaging\.(runtime|_)", path.read_text(encoding="utf-8")), name
 
 
+def test_other_packages_know_multi_gpu_nodes_only_through_the_role_that_attach_chooses():
+    nodes = "library.runtime.nodes."
+    for name, path in MODULES.items():
+        imported = {module for module in imports_of_lasgd(path) if module.startswith(nodes)}
+        allowed = "role_selection" if name == "library.api" else "role"
+        assert name.startswith(nodes) or imported <= {nodes + allowed}, name
+
+
 def test_the_state_that_threads_share_is_changed_only_through_its_methods():
     assignment = re.compile(
         r"(counters|replica|run_state|store|entry|context|runtime|workers)(\.\w+)+ [-+|&]?= "

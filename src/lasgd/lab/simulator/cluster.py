@@ -305,7 +305,7 @@ class SimulatedCluster:
         if coroutine.arrived_s is not None:
             due_s = coroutine.arrived_s + request.not_before_s
             self.clock.at(max(due_s, self.clock.now_s), resume)
-        elif coroutine.rank.counters.local_steps or coroutine.rank.left_s is not None:
+        elif coroutine.rank.has_stepped or coroutine.rank.left_s is not None:
             self.clock.at(self.clock.now_s + request.not_before_s, resume)
         else:
             # The first round waits for the rank's first gradient.

@@ -161,7 +161,7 @@ class P2PRequestHandler:
         if coroutine.exchange_start_s is not None:
             due_s = coroutine.exchange_start_s + request.not_before_s
             self._clock.at(max(self._clock.now_s, due_s), call)
-        elif coroutine.rank.counters.local_steps or compute.timer.has_gradient:
+        elif coroutine.rank.has_stepped or compute.timer.has_gradient:
             self._clock.at(self._clock.now_s, call)
         else:
             compute.gradient_waiters += ((call, 0.0),)

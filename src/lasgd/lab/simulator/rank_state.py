@@ -73,6 +73,11 @@ class SimulatedRank:
         """The rank's counts of steps, samples and waiting time."""
         return self.replica.counters
 
+    @property
+    def has_stepped(self) -> bool:
+        """Whether the rank has completed a local step."""
+        return self.counters.local_steps > 0
+
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class RankCoroutine:

@@ -18,8 +18,8 @@ from lasgd.library.checkpoint.storage import Contents, write_checkpoint
 from lasgd.library.common.devices import HostCopies
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.core.run_state.end_plan import EndReason
+from lasgd.library.core.tensors.dtensors import unsharded
 from lasgd.library.runtime.lifecycle.component import RuntimeComponent
-from lasgd.library.runtime.nodes.node_weights import unsharded
 from lasgd.library.runtime.rank_runtime import RankRuntime
 
 FIRST_CHECKPOINT_S = 15.0

@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from lasgd.library.checkpoint.encoding import AddTensor, encode_state
 from lasgd.library.checkpoint.storage import Checkpoint, Contents
 from lasgd.library.common.errors import ConfigurationError, escape_controls
-from lasgd.library.runtime.nodes.node_weights import sharded_like
+from lasgd.library.core.tensors.dtensors import is_dtensor, sharded_like
 from lasgd.library.runtime.run_plan import RunPlan
 
 _IMPLEMENTATION_OPTIONS = ("foreach", "fused", "capturable")
@@ -197,8 +197,7 @@ def _load_module(module: nn.Module, state: Mapping[str, Any]) -> None:
     own = dict(loaded)
     loaded.clear()
     for key, value in state.items():
-        is_dtensor = hasattr(own.get(key), "device_mesh")
-        loaded[key] = sharded_like(own[key], value) if is_dtensor else value
+        loaded[key] = sharded_like(own[key], value) if is_dtensor(own.get(key)) else value
     module.load_state_dict(loaded)
 
 
@@ -223,7 +222,7 @@ def _load_optimizer(optimizer: Optimizer, state: Mapping[str, Any], is_extended:
 def _copy_like(parameter: Tensor, value: Any) -> Any:
     """Returns a copy of a value in an optimizer's state, in the layout of its `parameter`."""
     if isinstance(value, Tensor) and value.shape == parameter.shape:
-        if hasattr(parameter, "device_mesh"):
+        if is_dtensor(parameter):
             return sharded_like(parameter, value).clone()
         if not parameter.is_contiguous():  # fused kernels need equal strides, as in channels_last
             return torch.empty_like(parameter, dtype=value.dtype).copy_(value)

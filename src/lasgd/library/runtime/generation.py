@@ -145,8 +145,8 @@ class GenerationAveraging:
             model_size=(layout.size, layout.dtype.itemsize),
             is_local=True,  # the link has just carried the whole model, so it needs no probing
             speeds=self._weighting,
+            allows_sparse=False,  # it would change the result too much
         )
-        run_state.round_format.controller.forbid_sparse()  # it would change the result too much
         # No replica is ever replaced by the mean, because an unhealthy one is a `problem`. Drift
         # changes with the parts, so every round is a new stage, and only NaN and Inf are unhealthy.
         hooks = ReplicaHooks(

@@ -164,7 +164,7 @@ class RankWorkers:
         blocking_rounds = self.communicator.blocking_rounds
         self.ddp: DDPGradientSync | None = None
         if plan.config.ddp:  # it comes first, to handle all-reduces in place of `blocking_rounds`
-            self.ddp = DDPGradientSync(context, plan.role.model, blocking_rounds)
+            self.ddp = DDPGradientSync(context, plan.role.model, blocking_rounds, group.transport)
             self.components.append(self.ddp)
         self.components.append(self.communicator)
         self.components.append(blocking_rounds)

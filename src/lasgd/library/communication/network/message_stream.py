@@ -169,6 +169,17 @@ class MessageStream:
         return not (self._in_flight or self._to_repeat or any(self.queues))
 
     @property
+    def round_trip_s(self) -> float:
+        """The moving average of the round trip, or 0 until it has been measured."""
+        return self.window.round_trip_s
+
+    @property
+    def min_bytes_per_s(self) -> float:
+        """The lower of the measured rates of both directions, or 0 if neither is measured."""
+        rates = (self.bytes_per_s, self.arrivals.bytes_per_s)
+        return min(filter(None, rates), default=0.0)
+
+    @property
     def max_round_trip_s(self) -> float:
         """The longest recent round-trip time."""
         return self.window.round_trips.max
@@ -182,6 +193,10 @@ class MessageStream:
     def _is_limited(self) -> bool:
         """Whether the window limits the sender, or soon will."""
         return any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
+
+    def change_path(self) -> None:
+        """Learns that the following packets take another route."""
+        self.window.change_path()
 
     def flush(self) -> None:
         """Asks the peer from now on to acknowledge all data at once, so that closing is quick."""

@@ -269,7 +269,7 @@ class Messenger:
     def limit_queueing(self, name: str, max_s: float) -> None:
         """Slows down the messages to `name`, so that they delay other traffic by about `max_s`."""
         with self._changed:
-            self._peer(name).stream.window.limit_queueing(max_s)
+            self._peer(name).stream.limit_queueing(max_s)
 
     def link(self, name: str) -> LinkStatus:
         """Returns the state of the link to the messenger `name`."""
@@ -289,7 +289,7 @@ class Messenger:
                 route = "direct"
             return LinkStatus(
                 route=route,
-                round_trip_s=peer.stream.window.round_trip_s,
+                round_trip_s=peer.stream.round_trip_s,
                 bytes_per_s=peer.stream.bytes_per_s,
                 silent_s=now_s - peer.heard_s,
                 is_closed=peer.has_answered and not peer.heard_by_route,
@@ -324,9 +324,7 @@ class Messenger:
 
     def _keepalive_s(self, peer: _Peer) -> float:
         # Short messages may pass a rate limit in a burst, but rarely in both directions.
-        rates = (peer.stream.bytes_per_s, peer.stream.arrivals.bytes_per_s)
-        measured_rates = [rate for rate in rates if rate]
-        rate = min(measured_rates, default=1.0)  # a link counts as thin until it is measured
+        rate = peer.stream.min_bytes_per_s or 1.0  # a link counts as thin until it is measured
         return min(self.max_keepalive_s, KEEPALIVE_S * max(1.0, THIN_BYTES_PER_S / rate))
 
     def _is_flushing(self, peer: _Peer) -> bool:
@@ -544,7 +542,7 @@ class Messenger:
             route = _RELAY
         if route != peer.route:
             peer.route = route
-            peer.stream.window.change_path()
+            peer.stream.change_path()
             peer.sent_by_route[route] = 0.0  # the next packet shows the peer what it has missed
         return is_working
 

@@ -207,12 +207,17 @@ class RoundTimeModel:
 class CommunicationController:
     """Keeps rounds one or a few local steps long, with as little compression as possible."""
 
-    def __init__(self, wire: str, fragments: int, elements: int, itemsize: int):
-        """The model has `elements` values of `itemsize` bytes each."""
+    def __init__(
+        self, wire: str, fragments: int, elements: int, itemsize: int, allows_sparse: bool = True
+    ):
+        """The model has `elements` values of `itemsize` bytes each.
+
+        Without `allows_sparse`, "auto" chooses only between the dense formats.
+        """
         self._requested_wire = wire
         self._elements = elements
         self._itemsize = itemsize
-        self._allows_sparse = True
+        self._allows_sparse = allows_sparse
         self.wire = "fp32" if wire == "auto" else wire
         self.index_bits = MIN_INDEX_BITS
         self.fragments = fragments
@@ -237,10 +242,6 @@ class CommunicationController:
         if self._requested_wire == "auto":
             return self._allows_sparse and self._elements >= MIN_SPARSE_ELEMENTS
         return self._requested_wire == "sparse"
-
-    def forbid_sparse(self) -> None:
-        """Makes "auto" choose only between the dense formats. Call it before the first round."""
-        self._allows_sparse = False
 
     def probe(self) -> None:
         """Forgets the link, and begins with small rounds if the sparse format is allowed."""

@@ -30,6 +30,7 @@ from torch.nn.parameter import is_lazy
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.precision import common_dtype_name
+from lasgd.library.core.tensors.dtensors import local_tensor
 
 MAX_FINITE = 1e30
 """Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of
@@ -543,11 +544,6 @@ def _check_parameters(parameters: list[_ModelTensor]) -> None:
 def describe_tensor(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
     """Returns the name, shape and dtype of a tensor, for comparison across ranks."""
     return name, list(tensor.shape), common_dtype_name(tensor.dtype)
-
-
-def local_tensor(tensor: Tensor) -> Tensor:
-    """Returns the local shard of a DTensor, or a plain tensor unchanged."""
-    return getattr(tensor, "_local_tensor", tensor)
 
 
 def real_view(tensor: Tensor) -> Tensor:

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.communication.transport.base import DDPProcessGroup
+from lasgd.library.communication.transport.base import DDPProcessGroup, Transport
 from lasgd.library.communication.transport.gloo_process_group import release_process_group
 from lasgd.library.core.collectives.algorithm_requests import (
     AllReduceInput,
@@ -76,7 +76,9 @@ def _is_finite(tensors: list[Tensor]) -> bool:
 class DDPGradientSync(RuntimeComponent):
     """Wraps the model in DDP, measures its communication time and converts its errors."""
 
-    def __init__(self, context: RankContext, model: nn.Module, rounds: BlockingRounds):
+    def __init__(
+        self, context: RankContext, model: nn.Module, rounds: BlockingRounds, transport: Transport
+    ):
         """Opens a process group for the gradients. Collective."""
         self._bucket_callbacks: list[Callable[[], None]] = []
         self.waited_s = 0.0
@@ -87,7 +89,7 @@ class DDPGradientSync(RuntimeComponent):
         self._rounds = rounds
         self._timeout_s = context.config.start_timeout_s  # until the first step is complete
 
-        gradient_group = context.group.transport.wait_gradient_group(self._timeout_s)
+        gradient_group = transport.wait_gradient_group(self._timeout_s)
         self._gradient_group = gradient_group
         self._waiter: threading.Thread | None = None  # that of the latest bucket
         # The training thread may be blocked inside DDP when this rank or another one fails. Both

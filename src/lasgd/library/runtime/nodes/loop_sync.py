@@ -51,9 +51,6 @@ class LoopSync(RuntimeComponent):
     def wait_before_step(self) -> None:
         """Prepares an optimizer step."""
 
-    def wait_collected(self) -> None:
-        """Updates the averaged copy of a sharded model, after the script has loaded weights."""
-
     def wait_synchronized(self) -> None:
         """Exchanges the status with the other ranks of the node, outside of a step boundary."""
 

@@ -110,7 +110,7 @@ class NodeSync(LoopSync):
     def wait_before_step(self) -> None:
         """Collects the shards before the first step, because the script may have loaded weights."""
         if self._shard_sums is None:
-            self.wait_collected()
+            self._weights.wait_collected()
         else:
             self._check_shards()
 
@@ -129,10 +129,6 @@ class NodeSync(LoopSync):
                 "averaged with the other nodes' weights like a step, and the run continues without "
                 "outer momentum, which costs accuracy on slow links. Load weights before attach"
             )
-
-    def wait_collected(self) -> None:
-        """Updates the leader's copy of a sharded model."""
-        self._weights.wait_collected()
 
     def wait_mean_distributed(
         self, model: nn.Module, state: dict[str, Tensor], mean: Tensor | None
@@ -165,7 +161,7 @@ class NodeSync(LoopSync):
     def wait_loop_ended(self) -> None:
         """Passes the last local steps and requests to the leader, before the run ends."""
         self._node.wait_gathered("the end of the loop", None)
-        self.wait_collected()
+        self._weights.wait_collected()
         self._replica.counters.record_loop_end()
         self.wait_synchronized()
 

@@ -9,7 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.library.core.tensors.flat_layout import local_names, local_tensor
+from lasgd.library.core.tensors.dtensors import is_dtensor, local_tensor, sharded_like, unsharded
+from lasgd.library.core.tensors.flat_layout import local_names
 
 BUFFER_BYTES = 25 * 2**20
 """The bucket size of coalesced broadcasts."""
@@ -100,7 +101,7 @@ class NodeWeights:
             source = None
             if self._is_leader:
                 source = values.get(name, self._whole(name))
-            if hasattr(target, "device_mesh"):  # a DTensor
+            if is_dtensor(target):
                 _wait_scattered(target, source)
                 continue
             if source is not None and source is not target:
@@ -117,23 +118,6 @@ def _wait_scattered(target: Any, source: Tensor | None) -> None:
         source = shard.new_empty(target.shape)
     scattered = sharded_like(target, source.to(target.dtype))
     shard.copy_(local_tensor(scattered))
-
-
-def unsharded(value: Any) -> Any:
-    """Returns the whole tensor of a DTensor, which is collective, and any other value unchanged."""
-    return value.full_tensor() if hasattr(value, "full_tensor") else value
-
-
-def sharded_like(parameter: Any, whole: Tensor) -> Tensor:
-    """Returns the leader's tensor `whole` as a DTensor that is sharded like `parameter`.
-
-    Collective.
-    """
-    from torch.distributed.tensor import distribute_tensor
-
-    return distribute_tensor(
-        whole.detach().to(parameter.device), parameter.device_mesh, parameter.placements
-    )
 
 
 def _persistent_keys(module: nn.Module, tensors: Mapping[str, Any]) -> list[str]:

@@ -12,7 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.communication.rendezvous.torchrun import is_single_host
 from lasgd.library.config.averaging_config import AveragingConfig
-from lasgd.library.core.tensors.flat_layout import local_tensor
+from lasgd.library.core.tensors.dtensors import is_dtensor
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
 from lasgd.library.runtime.nodes.node_roles import NodeFollower, NodeLeader
 from lasgd.library.runtime.nodes.node_weights import NodeWeights
@@ -86,7 +86,7 @@ def _mesh_of(model: nn.Module) -> Any:
     if not meshes:
         return None
     mesh = next(iter(meshes.values()))
-    has_unsharded = any(local_tensor(parameter) is parameter for parameter in model.parameters())
+    has_unsharded = not all(map(is_dtensor, model.parameters()))
     if len(meshes) > 1 or mesh.ndim > 1 or has_unsharded:
         raise ConfigurationError(
             "the model is sharded in several ways. Shard all of it, with fully_shard(model, "
