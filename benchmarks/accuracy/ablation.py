@@ -5,9 +5,9 @@
     python benchmarks/accuracy/ablation.py --data cifar10.tar.xz --quick
 
 shared/ablation_mechanisms.py lists the patches, and the cases in which each should matter most. A
-case is a task of development_set.py on a simulated cluster, with the learning rate that was tuned
-there and half of the steps. Stored runs are not repeated, so an interrupted benchmark continues
-where it was. Delete the result when the algorithm changes.
+case is a task of development_set.py, with half of its steps, or of shared/ablation_tasks.py on a
+simulated cluster. Stored runs are not repeated, so an interrupted benchmark continues where it was.
+Delete the result when the algorithm changes.
 
 The bars say only that every patch has changed a run. `--quick` checks that with the first case of
 each, in short runs with tiny batches.
@@ -34,7 +34,6 @@ from typing import Any
 from unittest import mock
 
 import torch
-from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -42,8 +41,9 @@ from lasgd.lab.simulator.cluster import SimulatedCluster
 from shared import small_images, stored_runs
 from shared.ablation_mechanisms import MECHANISMS
 from shared.ablation_tables import DEFAULT, comparisons
+from shared.ablation_tasks import FIXED_TASKS, TUNED_TASKS
 from shared.development_clusters import CLUSTERS, Cluster
-from shared.development_runs import train_lasgd
+from shared.development_runs import train_lasgd, train_synchronously
 from shared.development_tasks import IMAGE_TASKS, Task, find_task
 from shared.reporting import Bar, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns
@@ -58,7 +58,10 @@ ALL_CLUSTERS = CLUSTERS | {
     "2 ranks, with a pause": Cluster((1, 1), pause_steps=150),
     "4 ranks, D = 19": Cluster((1,) * 4, 19),
     "4 ranks, D = 4,000": Cluster((1,) * 4, 4000),
-    "2 ranks, D = 1,600, high latency": Cluster((1, 1), 1600, latency_steps=4),
+    "2 ranks, D = 60": Cluster((1, 1), 60),
+    "2 ranks, D = 400": Cluster((1, 1), 400),
+    "2 ranks, D = 400, with latency": Cluster((1, 1), 400, latency_steps=0.5),
+    "6 ranks": Cluster((1,) * 6),
     "8 ranks, D = 19": Cluster((1,) * 8, 19),
     "8 ranks, D = 400": Cluster((1,) * 8, 400),
     "16 ranks, D = 19": Cluster((1,) * 16, 19),
@@ -68,51 +71,24 @@ ALL_CLUSTERS = CLUSTERS | {
 # One run, in a worker process
 
 
-def _regression_loss(
-    model: nn.Module, generator: torch.Generator, count: int, is_held_out: bool
-) -> torch.Tensor:
-    inputs, noise = torch.randn(2, count, 64, generator=generator)
-    return (model(inputs) - inputs - 0.3 * noise).square().sum(1).mean() / 2
-
-
-def _regression_optimizers(
-    model: nn.Module, lr: float, momentum: float = 0.9
-) -> list[torch.optim.Optimizer]:
-    return [torch.optim.SGD(model.parameters(), lr, momentum)]
-
-
-REGRESSION = Task(
-    partial(nn.Linear, 64, 64),
-    _regression_loss,
-    _regression_optimizers,
-    lr=0.05,
-    batch_size=32,
-    max_gradient_norm=None,
-)
-"""A linear model has a high curvature in all directions, which no development task has."""
-
-OWN_TASKS = {
-    "regression": REGRESSION,
-    "regression-plain": replace(
-        REGRESSION, optimizers=partial(_regression_optimizers, momentum=0.0), lr=0.5
-    ),
-}
-"""Both have the same effective learning rate, at which one machine is stable."""
-
-
 @functools.cache
 def _task(name: str, images: Path, is_quick: bool) -> Task:
     torch.set_num_threads(1)
-    task = OWN_TASKS.get(name) or find_task(name, images)
+    task = (FIXED_TASKS | TUNED_TASKS).get(name) or find_task(name, images)
     if is_quick:
         return replace(task, steps=QUICK_STEPS, batch_size=2, held_out_samples=20)
     return replace(task, steps=STEPS)
 
 
+@functools.cache
 def _tuned_lr(task: str, cluster: Cluster) -> float:
-    """Returns the learning rate of the development set's DDP run with the nearest total speed."""
-    if task in OWN_TASKS:
-        return OWN_TASKS[task].lr
+    """Returns the learning rate that suits DDP with the nearest total speed."""
+    if task in FIXED_TASKS:
+        return FIXED_TASKS[task].lr
+    if task in TUNED_TASKS:
+        shortened = replace(TUNED_TASKS[task], steps=STEPS)
+        train_ddp = partial(train_synchronously, shortened, sum(cluster.speeds), seed=0)
+        return min((shortened.lr * 2**power for power in range(-2, 3)), key=train_ddp)
     prefix = f"{task} | DDP "
     lrs = {}
     for name, run in read_results()["development_set"]["figures"]["runs"].items():

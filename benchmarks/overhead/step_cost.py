@@ -7,6 +7,9 @@ and a step has one of two things in place of the forward and the backward pass:
                 is the cost on the training thread.
     computing   It multiplies matrices on one core per rank, which the communicator must share.
 
+Waiting steps are also measured with rare rounds, and then without the detection of writes too. That
+shows what each part costs.
+
     python benchmarks/overhead/step_cost.py
 """
 
@@ -22,6 +25,7 @@ import timeit
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -30,6 +34,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
+from lasgd.library.runtime.engine.write_monitor import WriteMonitor
 from lasgd.recipe.models import BUILT_IN
 from shared.char_lm import WIDTH, CharTransformer
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -37,6 +42,7 @@ from shared.reporting import Bar, Report, make_parser, result_path, run_card
 STEP_S = 0.02
 WARM_UP_STEPS = 20
 TIMED_STEPS = 60
+RARE_ROUND_STEPS = 20
 MAX_COST_PERCENT = 3
 
 
@@ -64,8 +70,8 @@ def calibrated_computation() -> Callable[[], object]:
     return partial(timer.timeit, round(STEP_S / product_s))
 
 
-def mean_step_s(name: str, work: Callable[[], object], is_attached: bool) -> float:
-    """Takes one block of steps with a new model. Collective."""
+def mean_step_s(name: str, work: Callable[[], object], steps_per_round: int | None) -> float:
+    """Takes one block of steps with a new model, and with None without lasgd. Collective."""
     create_model, create_optimizer = MODELS[name]
     model = create_model()
     optimizer = create_optimizer(model.parameters(), lr=1e-4)
@@ -73,8 +79,9 @@ def mean_step_s(name: str, work: Callable[[], object], is_attached: bool) -> flo
         parameter.grad = torch.randn_like(parameter)
     dist.barrier()
     averaging = None
-    if is_attached:
-        averaging = lasgd.attach(model, optimizer, seconds=3600, batch_size=1)
+    if steps_per_round is not None:
+        config = lasgd.AveragingConfig(steps_per_round=steps_per_round)
+        averaging = lasgd.attach(model, optimizer, seconds=3600, batch_size=1, config=config)
 
     def step() -> None:
         work()
@@ -83,11 +90,15 @@ def mean_step_s(name: str, work: Callable[[], object], is_attached: bool) -> flo
     timeit.timeit(step, number=WARM_UP_STEPS)
     seconds = timeit.timeit(step, setup="gc.enable()", number=TIMED_STEPS)
     if averaging is not None:
-        assert averaging.stats().rounds > WARM_UP_STEPS, "the ranks have hardly averaged"
+        assert averaging.stats().rounds * steps_per_round > WARM_UP_STEPS, "too few rounds"
         dist.barrier()
         averaging.stop()
         averaging.finish()
     return seconds / TIMED_STEPS
+
+
+def _nothing(_: WriteMonitor) -> None:
+    pass
 
 
 def run_rank(pairs: int) -> None:
@@ -99,7 +110,16 @@ def run_rank(pairs: int) -> None:
     for kind, work in workloads.items():
         for name in MODELS:
             block = partial(mean_step_s, name, work)
-            figures[f"{kind}, {name}"] = [(block(False), block(True)) for _ in range(pairs)]
+            figures[f"{kind}, {name}"] = [(block(None), block(1)) for _ in range(pairs)]
+
+    block = partial(mean_step_s, "cnn4", workloads["waiting"])
+    case = f"waiting, cnn4, a round every {RARE_ROUND_STEPS} steps"
+    figures[case] = [(block(None), block(RARE_ROUND_STEPS)) for _ in range(pairs)]
+    with mock.patch.multiple(
+        WriteMonitor, before_step=_nothing, step_done=_nothing, check=_nothing
+    ):
+        case += ", no detection of writes"
+        figures[case] = [(block(None), block(RARE_ROUND_STEPS)) for _ in range(pairs)]
     if dist.get_rank() == 0:
         print(json.dumps(figures))
     dist.destroy_process_group()

@@ -66,12 +66,37 @@ MECHANISMS = {
     ),
     "longer steps for embedding tables": Mechanism(
         {f"{MOMENTUM}.RARE_ROWS_LR_EXPONENT": 0.0},
-        ["words | 4 ranks", "words | 16 ranks, D = 400"],
+        [
+            "words | 4 ranks",
+            "words | 16 ranks, D = 400",
+            "factorization | 4 ranks",
+            "factorization-adagrad | 4 ranks",
+        ],
         [
             f"{MOMENTUM}.rare_row_hyperparameters",
             f"{OVERRIDE}._has_rare_rows",
             f"{OVERRIDE}.HyperparameterOverride._find_tables",
         ],
+    ),
+    "longer steps for parameters that rarely have a gradient": Mechanism(
+        {f"{OVERRIDE}.sparse_lr_scale": _no_factor},
+        ["rare-head | 4 ranks"],
+        [
+            f"{MOMENTUM}.sparse_lr_scale",
+            f"{MOMENTUM}.sparse_hyperparameters",
+            f"{OVERRIDE}._gradient_probability",
+            f"{OVERRIDE}.HyperparameterOverride._count_gradient_intervals",
+            f"{OVERRIDE}.HyperparameterOverride._update_scale",
+        ],
+    ),
+    "less outer momentum for 16-bit parameters": Mechanism(
+        {f"{MOMENTUM}.has_low_precision": _nothing},
+        ["bfloat16 | 4 ranks"],
+        [f"{MOMENTUM}.has_low_precision", f"{MOMENTUM}.with_precisions"],
+    ),
+    "the rules for Adagrad and RMSprop": Mechanism(
+        {f"{CORE}update_rule.optimizer_rules.RULES": {}},
+        ["factorization-adagrad | 4 ranks", "perceptron-rmsprop | 4 ranks"],
     ),
     "at least four fragments": Mechanism(
         {"lasgd.library.algorithms.registry.MIN_FRAGMENTS": 1},
@@ -86,6 +111,9 @@ MECHANISMS = {
             f"{MOMENTUM}.boost_strength",
             f"{CORE}update_rule.latest_mean.LatestMean.apply_boost",
         ],
+    ),
+    "the boost's strength: 1.5 instead of 3": Mechanism(
+        {f"{MOMENTUM}.DEFAULT_BOOST": 1.5}, ["convnet | 6 ranks"]
     ),
     "damping of a boost that oscillates": Mechanism(
         {f"{BOOST}.STEADY_FLIP_RATE": 100.0, f"{BOOST}.MAX_FLIP_RATE": 101.0},
@@ -157,6 +185,31 @@ MECHANISMS = {
     "the length of sparse rounds: 4 steps instead of 0.8": Mechanism(
         {f"{CONTROLLER}.MIN_PAYLOAD_STEPS": 4.0},
         ["transformer | 4 ranks, D = 400", "words | 4 ranks, D = 400"],
+    ),
+    "the length of sparse rounds: one latency instead of four": Mechanism(
+        {f"{CONTROLLER}.PAYLOAD_FACTOR": 1.0}, ["transformer | 2 ranks, D = 400, with latency"]
+    ),
+    "the threshold of sparse rounds: 128 steps instead of 32": Mechanism(
+        {f"{CONTROLLER}.SPARSE_STEPS": 128.0, f"{CONTROLLER}.DENSE_STEPS": 80.0},
+        ["transformer | 2 ranks, D = 60"],
+    ),
+    "small first rounds that measure the link": Mechanism(
+        {f"{CONTROLLER}.CommunicationController.probe": _nothing},
+        ["transformer | 2 ranks, D = 400"],
+        [f"{CONTROLLER}.CommunicationController.probe"],
+    ),
+    "ending with the latest mean": Mechanism(
+        {f"{CORE}run_state.end_plan.MIN_END_S": math.inf},
+        ["transformer | 2 ranks, D = 400"],
+        [
+            f"{FORMAT}.RoundFormat.exact_average_s.fget",
+            f"{CORE}run_state.end_plan.EndPlan.limit_final_average",
+        ],
+    ),
+    "rescaling of small updates": Mechanism(
+        {f"{CORE}update_rule.update_scales.MIN_EXPONENT": math.inf},
+        ["constant | 2 ranks, D = 400"],
+        [f"{CORE}update_rule.update_scales"],
     ),
     "Adam's extra gain in sparse rounds": Mechanism(
         {f"{OVERRIDE}.extra_sparse_gain": _no_factor},
