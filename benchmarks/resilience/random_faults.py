@@ -22,12 +22,13 @@ import contextlib
 import functools
 import multiprocessing
 import os
+import re
 import shutil
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -89,7 +90,7 @@ def summaries(seeds: Iterable[int], jobs: int, **options: Any) -> Iterator[dict[
         yield from pool.imap(functools.partial(summarize, **options), seeds)
 
 
-def check_seeds(report: Report, seeds: range, jobs: int, is_real: bool) -> None:
+def check_seeds(report: Report, seeds: Sequence[int], jobs: int, is_real: bool) -> None:
     begin_s, events, faults, violations = time.monotonic(), Counter(), Counter(), {}
     for done, summary in enumerate(summaries(seeds, jobs, is_real=is_real), start=1):
         events += summary["events"]
@@ -156,6 +157,11 @@ def main() -> int:
     parser.add_argument(
         "--defect", choices=DEFECTS, help="put a former defect back for --replay, in virtual time"
     )
+    parser.add_argument(
+        "--matching",
+        metavar="REGEX",
+        help="only the seeds whose schedule matches, as --replay prints it",
+    )
     arguments = parser.parse_args()
     if arguments.defect and (arguments.replay is None or arguments.real):
         parser.error("--defect needs --replay, without --real")
@@ -172,10 +178,14 @@ def main() -> int:
     report = Report(
         name, run_card({"mode": mode, "seeds": count, "quick": arguments.quick}, [arguments.seed])
     )
-    check_seeds(report, range(arguments.seed, arguments.seed + count), jobs, arguments.real)
+    seeds = range(arguments.seed, arguments.seed + count)
+    if arguments.matching:
+        draw = draw_real_schedule if arguments.real else draw_virtual_schedule
+        seeds = [seed for seed in seeds if re.search(arguments.matching, repr(draw(seed)))]
+    check_seeds(report, seeds, jobs, arguments.real)
     if not (arguments.real or arguments.quick):
         check_defects(report, arguments.seed, jobs)
-    return report.finish(result_path(name, arguments, is_complete=count >= SEEDS[mode]))
+    return report.finish(result_path(name, arguments, is_complete=len(seeds) >= SEEDS[mode]))
 
 
 if __name__ == "__main__":
