@@ -194,6 +194,10 @@ class MessageStream:
         """Whether the window limits the sender, or soon will."""
         return any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
 
+    def limit_queueing(self, max_s: float) -> None:
+        """Keeps the delay that this stream adds to the link's queue below `max_s`."""
+        self.window.limit_queueing(max_s)
+
     def change_path(self) -> None:
         """Learns that the following packets take another route."""
         self.window.change_path()
