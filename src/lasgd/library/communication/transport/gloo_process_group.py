@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import hmac
+import math
 import os
 import re
 import threading
@@ -30,6 +31,10 @@ CLOSE_TIMEOUT_S = 1.0
 
 EXIT_TIMEOUT_S = 10.0
 """The maximum time to wait at process exit for a pending collective of a closed group."""
+
+OBEYS_TIMEOUTS = torch.__version__ >= "2.10"
+"""Whether Gloo is known to apply the timeout of a collective, which it counts from the latest
+progress. In PyTorch 2.6, it uses the one with which the group has connected."""
 
 
 class GlooProcessGroup:
@@ -103,10 +108,11 @@ class GlooProcessGroup:
 
         Raises PeerError.
         """
+        deadline_s = math.inf if OBEYS_TIMEOUTS else begin_s + timeout_s
         done_s = []
         try:
             for work in works:
-                self.wait_done(work)
+                self.wait_done(work, deadline_s)
                 done_s.append(time.perf_counter())
         except RuntimeError as error:
             raise self.failure(
@@ -127,7 +133,7 @@ class GlooProcessGroup:
             "if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
-    def wait_done(self, work: dist.Work) -> None:
+    def wait_done(self, work: dist.Work, deadline_s: float = math.inf) -> None:
         """Waits for one collective.
 
         Raises RuntimeError if it times out or another rank reports a failure.
@@ -146,6 +152,8 @@ class GlooProcessGroup:
                 # of the run, no lighthouse is left to report that.
                 if self._has_left or self.peers.has_failure() or is_run_over():
                     raise RuntimeError("another rank has failed") from None
+                if time.perf_counter() > deadline_s:
+                    raise
 
     def leave(self) -> None:
         """Closes the connections. Idempotent."""
