@@ -83,9 +83,7 @@ def test_a_small_run_leaves_a_complete_folder_and_a_model_that_does_what_it_says
     assert sum(rank.samples for rank in record.ranks) >= record.samples
     assert all(rank.bytes_sent > 0 and rank.rounds > 0 for rank in record.ranks)
     assert all(0 <= rank.waited_s <= record.wall_s for rank in record.ranks)
-    assert all(
-        "the disk was busy" in note or "the disk is still busy" in note for note in record.notes
-    ), record.notes
+    assert record.notes == []
 
     assert json.loads((out / "settings.json").read_text())["samples"] == 3000
     metrics = read_lines(out / "metrics.jsonl")

@@ -38,11 +38,11 @@ def test_a_custom_loop_writes_the_same_files_as_lasgd_train(tmp_path):
         until_finished(rank, model, averaging, optimizer)
 
     out = tmp_path / "runs" / "mine"
-    found = raise_any(run_attached(3, "lasgd", loop, samples=60, run=out))
+    # The threads can differ in speed, of which a run without an explicit weighting warns.
+    found = raise_any(run_attached(3, "lasgd", loop, samples=60, run=out, weighting="samples"))
     run = read_run(out)
     assert (run.status, run.error, run.replicas_identical) == ("finished", None, True)
-    # Checkpoints are milliseconds apart in this run, which a disk need not keep up with.
-    assert [note for note in run.notes if "the disk is still busy" not in note] == []
+    assert run.notes == []
     assert [rank.local_steps for rank in run.ranks] == [
         averaging.runtime.counters.local_steps for _, averaging in found
     ]
@@ -178,10 +178,12 @@ def test_a_failed_exchange_at_the_end_keeps_the_other_results(
         return exchange(group, topic, value, timeout_s)
 
     monkeypatch.setattr(lasgd.RankGroup, "wait_exchange", fail)
-    raise_any(run_attached(2, "lasgd", until_finished, samples=20, run=tmp_path))
+    raise_any(
+        run_attached(2, "lasgd", until_finished, samples=20, run=tmp_path, weighting="samples")
+    )
     run = read_run(tmp_path)
     assert (run.status, run.replicas_identical, run.world_size) == ("finished", identical, 2)
-    note = next(note for note in run.notes if "the disk is still busy" not in note)
+    note = run.notes[0]
     assert note.startswith(f"rank 0: {warning}") and note.endswith("the link is too slow")
     assert {event["pid"] for event in read_chrome_trace(tmp_path / "timeline.json.gz")} == {0}
     assert (tmp_path / "model.safetensors").exists()
