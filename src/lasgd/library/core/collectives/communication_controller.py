@@ -217,7 +217,9 @@ class CommunicationController:
         self._requested_wire = wire
         self._elements = elements
         self._itemsize = itemsize
-        self._allows_sparse = allows_sparse
+        self._may_be_sparse = wire == "sparse"
+        if wire == "auto":
+            self._may_be_sparse = allows_sparse and elements >= MIN_SPARSE_ELEMENTS
         self.wire = "fp32" if wire == "auto" else wire
         self.index_bits = MIN_INDEX_BITS
         self.fragments = fragments
@@ -236,12 +238,6 @@ class CommunicationController:
     def codec(self) -> Codec | None:
         """The chosen codec, or None for fp32."""
         return find_codec(self.wire, self.index_bits)
-
-    @property
-    def _may_be_sparse(self) -> bool:
-        if self._requested_wire == "auto":
-            return self._allows_sparse and self._elements >= MIN_SPARSE_ELEMENTS
-        return self._requested_wire == "sparse"
 
     def probe(self) -> None:
         """Forgets the link, and begins with small rounds if the sparse format is allowed."""

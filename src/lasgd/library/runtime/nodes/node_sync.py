@@ -54,8 +54,9 @@ class NodeSync(LoopSync):
         weights: NodeWeights,
     ):
         super().__init__(context, reset_optimizers)
-        # The communicator changes the run state at any time, so the loop sees a copy.
-        self.loop_state = copy.deepcopy(context.run_state)
+        # The leader's communicator changes the run state at any time, so the loop sees a copy.
+        if context.is_member:
+            self.loop_state = copy.deepcopy(context.run_state)
         self._node = node
         self._weights = weights
         self._shard_sums: list[float] | None = None  # as lasgd or an optimizer has left them
@@ -261,17 +262,6 @@ class NodeSync(LoopSync):
 
 class FollowerSync(NodeSync):
     """Synchronizes a follower, which learns everything about the run from its leader."""
-
-    def __init__(
-        self,
-        context: RankContext,
-        reset_optimizers: Callable[[], None],
-        node: MultiGpuNode,
-        weights: NodeWeights,
-    ):
-        super().__init__(context, reset_optimizers, node, weights)
-        # No communicator changes the run state of a follower, so the exchange updates it directly.
-        self.loop_state = context.run_state
 
     def _due_names(self) -> list[str]:
         return []

@@ -397,5 +397,4 @@ def _decouples_decay(optimizer: Optimizer, group: Hyperparameters) -> bool:
     """Returns whether weight decay is decoupled, as in AdamW and most newer optimizers."""
     if "decoupled_weight_decay" in group:
         return group["decoupled_weight_decay"]
-    coupled = torch.optim.Adam | torch.optim.NAdam | torch.optim.RAdam | torch.optim.Adamax
-    return not isinstance(optimizer, coupled)
+    return not isinstance(optimizer, torch.optim.Adam)
