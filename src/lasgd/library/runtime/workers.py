@@ -233,8 +233,7 @@ class RankWorkers:
         weighting = self.context.run_state.shard_weighting
         # The ranks of a node must keep equal gradients, but only its leader knows the drift.
         if weighting is not None and self._plan.role.is_alone:
-            replica = self.context.replica
-            self._drift_correction = DriftCorrection(self.optimizers, replica, weighting)
+            self._drift_correction = DriftCorrection(self.optimizers, self._replica, weighting)
             self.components.append(self._drift_correction)
 
     def _log_hyperparameters(self) -> None:
