@@ -71,7 +71,10 @@ def calibrated_computation() -> Callable[[], object]:
 
 
 def mean_step_s(name: str, work: Callable[[], object], steps_per_round: int | None) -> float:
-    """Takes one block of steps with a new model, and with None without lasgd. Collective."""
+    """Takes one block of steps with a new model. Collective.
+
+    If `steps_per_round` is None, the steps run without lasgd.
+    """
     create_model, create_optimizer = MODELS[name]
     model = create_model()
     optimizer = create_optimizer(model.parameters(), lr=1e-4)

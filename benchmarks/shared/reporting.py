@@ -10,6 +10,7 @@ import json
 import math
 import os
 import re
+import shlex
 import statistics
 import subprocess
 import sys
@@ -231,7 +232,7 @@ def format_value(value: Value) -> str:
 def _command(argv: Sequence[str]) -> str:
     # Directories are specific to the machine, so only the last component of each path is recorded.
     words = [re.sub(r"[^=\s]*/", "", word.rstrip("/")) for word in argv[1:]]
-    return " ".join(
+    return shlex.join(
         ["python", "/".join(["benchmarks", *Path(argv[0]).resolve().parts[-2:]]), *words]
     )
 

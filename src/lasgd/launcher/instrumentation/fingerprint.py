@@ -114,6 +114,7 @@ def _digest_sources(command: Sequence[str]) -> Iterator[tuple[str, int]]:
     files |= {f"file {number} of the command": path for number, path in enumerate(paths, 1)}
     for name, path in files.items():
         with contextlib.suppress(OSError), path.open("rb") as file:
+            # The added line break lets `_COMMENT_LINE` match the first line too.
             text = b"\n" + file.read(MAX_SOURCE_BYTES).replace(b"\r", b"")
             for ignored in (_COMMENT_LINE, _TRAILING_COMMENT, _QUOTED_PATH):
                 text = ignored.sub(b"", text)
