@@ -32,3 +32,10 @@ def search(
             if best[name] != first:
                 break
     return best
+
+
+def search_lr(loss_of: Callable[[float], float], first_lr: float) -> float:
+    """Doubles or halves `first_lr` until neither neighbor has a lower loss, and returns it."""
+    rates = [first_lr * 2.0**exponent for exponent in range(-10, 11)]
+    best = search(lambda settings: loss_of(settings["lr"]), {"lr": first_lr}, {"lr": rates})
+    return best["lr"]

@@ -62,8 +62,9 @@ class ShiftedBatchNorm(nn.BatchNorm2d):
         )
 
 
-def _convolution(in_channels: int, width: int) -> nn.Conv2d:
-    convolution = nn.Conv2d(in_channels, width, 3, padding=1, bias=False)
+def identity_convolution(in_channels: int, width: int, padding: int = 1) -> nn.Conv2d:
+    """Returns a 3 x 3 convolution that initially passes its input on."""
+    convolution = nn.Conv2d(in_channels, width, 3, padding=padding, bias=False)
     # Any further filters stay random, because `dirac_` would set them to zero.
     nn.init.dirac_(convolution.weight.detach()[:in_channels])
     return convolution
@@ -79,11 +80,11 @@ class WhitenedCNN(nn.Module):
         channels = whitening.channels
         for width in WIDTHS:
             block = nn.Sequential(
-                _convolution(channels, width),
+                identity_convolution(channels, width),
                 nn.MaxPool2d(2),
                 ShiftedBatchNorm(width),
                 nn.GELU(),
-                _convolution(width, width),
+                identity_convolution(width, width),
                 ShiftedBatchNorm(width),
                 nn.GELU(),
             )

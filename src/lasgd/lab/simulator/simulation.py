@@ -15,7 +15,7 @@ cluster.run()
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal
 
@@ -63,6 +63,8 @@ class SimulationConfig:
     """The wire format of the all-reduces."""
     adapts_steps: bool = False
     """The `adapt_steps` of `attach`. If it is set, optimizers need `adapt_optimizers`."""
+    buckets: DDPOverlapModel = field(default_factory=DDPOverlapModel)
+    """How an all-reduce of gradients overlaps with the backward pass."""
 
     @property
     def num_fragments(self) -> int:
@@ -110,7 +112,7 @@ def build_cluster(
     def all_reduce_s(n_bytes: int, header_bytes: int) -> float:
         return network.all_reduce_s(n_bytes + header_bytes)
 
-    buckets = DDPOverlapModel() if algorithm.averages_gradients else NO_OVERLAP
+    buckets = simulation.buckets if algorithm.averages_gradients else NO_OVERLAP
     communication = CommunicationModel(all_reduce_s, network, buckets)
     cluster = SimulatedCluster(algorithm, ranks, run_states, communication, record, on_round)
     return cluster, run_states

@@ -1,0 +1,169 @@
+"""Tests the paper's claim that LASGD trains faster than synchronous SGD and than gossip.
+
+    python benchmarks/accuracy/paper_claim.py --data cifar10-png --jobs 2
+    python benchmarks/accuracy/paper_claim.py --data cifar10-png --parts headline
+
+A small network learns the lossless images of CIFAR-10 in virtual time, on clusters that have the
+timing of ResNet-50. paper_claim_on_hosts.py runs the same comparison on real machines.
+
+    headline    six methods on 8 ranks with 10 Gbit/s, with three seeds
+    clusters    the same on 8 and 32 ranks, 10 and 100 Gbit/s, with and without a straggler
+    delays      slower links
+    additions   from plain LASGD to the default of `lasgd`, one addition at a time
+    alone       one machine, with and without outer momentum and the boost
+
+Every learning rate is doubled or halved, on runs of the full length with the first seed, until both
+neighbors are less accurate. Each run is stored when it ends and is not repeated, so the command can
+be interrupted. Delete the stored result after a change to an algorithm.
+"""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+import threading
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from lasgd.library.algorithms import registry
+from shared import paper_setups, paper_simulation, small_images, stored_runs
+from shared.coordinate_search import search_lr
+from shared.paper_setups import EPOCHS, HEADLINE, METHODS, ONE_MACHINE, SEEDS, Cluster, Setup
+from shared.reporting import Bar, make_parser, run_card
+from shared.stored_runs import Runs, StoredRuns
+
+FIRST_LR = 0.4
+SHORTER_EPOCHS = (EPOCHS / 4, EPOCHS / 2)
+"""Runs of these lengths show how soon a baseline reaches a lower accuracy."""
+MIN_SYNCHRONOUS_TOP1 = 80
+
+
+def comparison(clusters: Sequence[Cluster], methods: Sequence[str], seed: int = 0) -> list[Setup]:
+    """Returns the runs of `methods` on each cluster, and the shorter ones of synchronous SGD."""
+    setups = []
+    for cluster in clusters:
+        setups += [Setup(method, cluster, EPOCHS, seed) for method in methods]
+        setups += [Setup("sync_sgd", cluster, epochs, seed) for epochs in SHORTER_EPOCHS]
+    return setups
+
+
+PARTS = {
+    "headline": [setup for seed in SEEDS for setup in comparison([HEADLINE], [*METHODS], seed)],
+    "clusters": comparison(paper_setups.CLUSTERS, [*METHODS]),
+    "delays": comparison(paper_setups.BY_DELAY, ["plain_lasgd", "sync_sgd", *paper_setups.GOSSIP]),
+    "additions": comparison([HEADLINE, paper_setups.SLOW_LINK], [*paper_setups.ADDITIONS]),
+    "alone": [
+        Setup(method, ONE_MACHINE, epochs)
+        for epochs in (EPOCHS / 2, EPOCHS)
+        for method in paper_setups.SINGLE_MACHINE
+    ],
+}
+
+
+def trained_as(setup: Setup) -> Setup:
+    """Returns the setup that gives the accuracy of `setup`.
+
+    A synchronous method computes the same at any speed of ranks and links, so it is trained once.
+    """
+    is_synchronous = setup.method in METHODS and registry.find(setup.method).is_synchronous
+    if is_synchronous and setup.cluster != ONE_MACHINE:
+        return replace(setup, cluster=Cluster(setup.cluster.ranks, HEADLINE.gbit))
+    return setup
+
+
+def tuned_as(setup: Setup) -> Setup:
+    """Returns the setup that gives the learning rate of `setup`.
+
+    It has no straggler, and at most the headline's bandwidth, at which an average is already only a
+    step or two late.
+    """
+    cluster = trained_as(setup).cluster
+    if cluster != ONE_MACHINE:
+        cluster = Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit))
+    return Setup(setup.method, cluster, setup.epochs)
+
+
+class Experiment:
+    """Adds runs, and the trials of their learning rates, to the stored ones. Thread-safe."""
+
+    def __init__(self, stored: StoredRuns, pool: Executor, images: Path):
+        self._stored = stored
+        self._pool = pool
+        self._images = images
+        self._locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
+
+    def measure(self, setup: Setup) -> None:
+        """Stores the result of `setup` with its best learning rate."""
+        self._stored.measure({str(setup): partial(self._tuned_run, setup)})
+
+    def _tuned_run(self, setup: Setup) -> dict[str, Any]:
+        trained = trained_as(setup)
+        run = self._trial(trained, self._best_lr(tuned_as(setup)))
+        if trained != setup:
+            duration = self._pool.submit(paper_simulation.duration_s, setup, self._images)
+            run = run | {"seconds": duration.result()}
+        return run
+
+    def _best_lr(self, setup: Setup) -> float:
+        return search_lr(lambda lr: -self._trial(setup, lr)["top1"], self._first_lr(setup))
+
+    def _first_lr(self, setup: Setup) -> float:
+        """Returns where the search begins. A good guess only saves trials."""
+        lr = FIRST_LR
+        if setup.cluster != HEADLINE:
+            lr = self._best_lr(Setup(setup.method, HEADLINE))
+        elif setup.method == "parameter_server":  # which adds the updates of its workers
+            lr /= 16
+        return lr / 8 if setup.cluster == ONE_MACHINE else lr
+
+    def _trial(self, setup: Setup, lr: float) -> dict[str, Any]:
+        def wait_trained() -> dict[str, float]:
+            return self._pool.submit(paper_simulation.train, setup, lr, self._images).result()
+
+        name = f"{setup} | lr {lr:g}"
+        with self._locks[name]:  # several setups can need the same trial
+            self._stored.measure({name: wait_trained}, keep=True)
+        return self._stored.runs[name]
+
+
+def bars(runs: Runs) -> Iterator[Bar]:
+    """Yields the accuracy of synchronous SGD. How the methods compare is a result, not a bar."""
+    for cluster in (HEADLINE, replace(HEADLINE, ranks=32)):
+        if run := runs.get(str(Setup("sync_sgd", cluster))):
+            what = f"top-1 of synchronous SGD on {cluster.ranks} ranks"
+            yield Bar(what, run["top1"], at_least=MIN_SYNCHRONOUS_TOP1, unit=" %")
+
+
+def main() -> int:
+    parser = make_parser("paper_claim", __doc__)
+    stored_runs.add_options(parser)
+    parser.add_argument("--data", type=Path, required=True, help="CIFAR-10")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    arguments = parser.parse_args()
+    setups = dict.fromkeys(setup for part in arguments.parts for setup in PARTS[part])
+    if arguments.quick:
+        setups = [Setup(method, HEADLINE, epochs=0.05) for method in METHODS]
+    settings = {"quick": arguments.quick, "batch_sizes": paper_setups.BATCH_SIZES}
+    stored = StoredRuns("paper_claim", arguments, run_card(settings, SEEDS), bars)
+
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ProcessPoolExecutor(arguments.jobs, get_context("spawn")) as pool,
+        # Some threads only wait for another one's trial, so there are more than processes.
+        ThreadPoolExecutor(3 * arguments.jobs) as threads,
+    ):
+        small_images.cache_images(arguments.data, Path(folder), size=32)
+        list(threads.map(Experiment(stored, pool, Path(folder)).measure, setups))
+    return stored.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

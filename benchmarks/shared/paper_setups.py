@@ -1,0 +1,90 @@
+"""The methods and clusters of accuracy/paper_claim.py, and the description of one of its runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+RESNET50_BYTES = 4 * 25_557_032
+STEP_S = 0.1
+"""The assumed duration of a step of ResNet-50, which is 2,560 images/s with a batch of 256."""
+JITTER = 0.1
+"""The standard deviation of the logarithm of a step's duration."""
+SLOWDOWN = 2
+"""How many times as long the straggler takes for a step."""
+
+EPOCHS = 4.0
+SEEDS = (0, 1, 2)
+BATCH_SIZES = {1: 32, 8: 32, 32: 16}
+"""The batch size of each rank, by the number of ranks."""
+
+METHODS = {
+    "plain_lasgd": "plain LASGD",
+    "sync_sgd": "synchronous SGD",
+    "sgp": "SGP",
+    "osgp": "OSGP",
+    "ad_psgd": "AD-PSGD",
+    "parameter_server": "parameter server",
+}
+"""The algorithms that the paper compares, with their labels."""
+GOSSIP = ("sgp", "osgp", "ad_psgd")
+ADDITIONS = {
+    "plain_lasgd": "plain LASGD",
+    "fragments": "+ fragments",
+    "outer_momentum": "+ outer momentum",
+    "compression": "+ compression",
+    "lasgd": "+ boost (the default)",
+}
+"""Each of these methods has the additions of those before it."""
+SINGLE_MACHINE = {
+    "sync_sgd": "SGD",
+    "outer_momentum": "SGD with outer momentum",
+    "lasgd": "SGD with outer momentum and the boost",
+}
+"""The methods that also run on one rank."""
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """Ranks that train ResNet-50, and their links."""
+
+    ranks: int
+    gbit: float
+    """The bandwidth of each rank in Gbit/s."""
+    has_straggler: bool = False
+
+    @property
+    def delay(self) -> float:
+        """The duration of a ring all-reduce of ResNet-50, in steps."""
+        sent_bits = 8 * RESNET50_BYTES * 2 * (self.ranks - 1) / self.ranks
+        return sent_bits / (1e9 * self.gbit) / STEP_S
+
+    def __str__(self) -> str:
+        if self.ranks == 1:
+            return "one machine"
+        text = f"{self.ranks} ranks, {self.gbit:g} Gbit/s"
+        return f"{text}, straggler" if self.has_straggler else text
+
+
+HEADLINE = Cluster(8, 10)
+ONE_MACHINE = Cluster(1, 100)
+SLOW_LINK = Cluster(8, 1)
+CLUSTERS = [
+    Cluster(ranks, gbit, has_straggler)
+    for ranks in (8, 32)
+    for has_straggler in (False, True)
+    for gbit in (100, 10)
+]
+BY_DELAY = [replace(HEADLINE, gbit=gbit) for gbit in (100, 10, 3, 1)]
+
+
+@dataclass(frozen=True)
+class Setup:
+    """Everything that determines a run, except for its learning rate."""
+
+    method: str
+    cluster: Cluster
+    epochs: float = EPOCHS
+    seed: int = SEEDS[0]
+
+    def __str__(self) -> str:
+        return f"{self.method} | {self.cluster} | {self.epochs:g} epochs | seed {self.seed}"
