@@ -12,9 +12,9 @@ timing of ResNet-50. paper_claim_on_hosts.py runs the same comparison on real ma
     additions   from plain LASGD to the default of `lasgd`, one addition at a time
     alone       one machine, with and without outer momentum and the boost
 
-Every learning rate is doubled or halved, on runs of the full length with the first seed, until both
-neighbors are less accurate. Each run is stored when it ends and is not repeated, so the command can
-be interrupted. Delete the stored result after a change to an algorithm.
+A learning rate is doubled or halved with the first seed, until both neighbors are less accurate.
+`tuned_as` says on which runs. Each run is stored when it ends and is not repeated, so the command
+can be interrupted. Delete the stored result after a change to an algorithm.
 """
 
 from __future__ import annotations
@@ -36,13 +36,28 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.library.algorithms import registry
 from shared import paper_setups, paper_simulation, small_images, stored_runs
 from shared.coordinate_search import search_lr
-from shared.paper_setups import EPOCHS, HEADLINE, METHODS, ONE_MACHINE, SEEDS, Cluster, Setup
+from shared.paper_setups import (
+    EPOCHS,
+    HEADLINE,
+    LENGTHS,
+    METHODS,
+    ONE_MACHINE,
+    SEEDS,
+    Cluster,
+    Setup,
+    error_rate,
+)
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns
 
 FIRST_LR = 0.4
-SHORTER_EPOCHS = (EPOCHS / 4, EPOCHS / 2)
-"""Runs of these lengths show how soon a baseline reaches a lower accuracy."""
+LR_SOURCES = {
+    "fragments": "plain_lasgd",
+    "outer_momentum": "sync_sgd",
+    "compression": "sync_sgd",
+    "lasgd": "sync_sgd",
+}
+"""Our additions are not tuned. Users are told to keep the learning rate of synchronous SGD."""
 MIN_SYNCHRONOUS_TOP1 = 80
 
 
@@ -51,7 +66,7 @@ def comparison(clusters: Sequence[Cluster], methods: Sequence[str], seed: int = 
     setups = []
     for cluster in clusters:
         setups += [Setup(method, cluster, EPOCHS, seed) for method in methods]
-        setups += [Setup("sync_sgd", cluster, epochs, seed) for epochs in SHORTER_EPOCHS]
+        setups += [Setup("sync_sgd", cluster, length * EPOCHS, seed) for length in LENGTHS]
     return setups
 
 
@@ -80,21 +95,20 @@ def trained_as(setup: Setup) -> Setup:
 
 
 def tuned_as(setup: Setup) -> Setup:
-    """Returns the setup that gives the learning rate of `setup`.
-
-    It has no straggler, and at most the headline's bandwidth, at which an average is already only a
-    step or two late.
-    """
-    cluster = trained_as(setup).cluster
-    if cluster != ONE_MACHINE:
-        cluster = Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit))
-    return Setup(setup.method, cluster, setup.epochs)
+    """Returns the setup that gives the learning rate of `setup`."""
+    if setup.cluster == ONE_MACHINE:
+        return Setup(setup.method, ONE_MACHINE, EPOCHS / 2)
+    method = LR_SOURCES.get(setup.method, setup.method)
+    cluster = trained_as(replace(setup, method=method)).cluster
+    # A straggler or a link faster than the headline's hardly changes how late the averages are.
+    return Setup(method, Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit)), setup.epochs)
 
 
 class Experiment:
     """Adds runs, and the trials of their learning rates, to the stored ones. Thread-safe."""
 
-    def __init__(self, stored: StoredRuns, pool: Executor, images: Path):
+    def __init__(self, stored: StoredRuns, pool: Executor, images: Path, reuses_lrs: bool):
+        self._reuses_lrs = reuses_lrs
         self._stored = stored
         self._pool = pool
         self._images = images
@@ -106,23 +120,27 @@ class Experiment:
 
     def _tuned_run(self, setup: Setup) -> dict[str, Any]:
         trained = trained_as(setup)
-        run = self._trial(trained, self._best_lr(tuned_as(setup)))
+        tuned = tuned_as(setup)
+        is_reused = self._reuses_lrs and tuned.cluster not in (HEADLINE, ONE_MACHINE)
+        lr = self._first_lr(tuned) if is_reused else self._best_lr(tuned)
+        run = self._trial(trained, lr) | {"has_reused_lr": is_reused}
         if trained != setup:
             duration = self._pool.submit(paper_simulation.duration_s, setup, self._images)
             run = run | {"seconds": duration.result()}
         return run
 
     def _best_lr(self, setup: Setup) -> float:
-        return search_lr(lambda lr: -self._trial(setup, lr)["top1"], self._first_lr(setup))
+        return search_lr(lambda lr: error_rate(self._trial(setup, lr)), self._first_lr(setup))
 
     def _first_lr(self, setup: Setup) -> float:
         """Returns where the search begins. A good guess only saves trials."""
-        lr = FIRST_LR
-        if setup.cluster != HEADLINE:
-            lr = self._best_lr(Setup(setup.method, HEADLINE))
-        elif setup.method == "parameter_server":  # which adds the updates of its workers
-            lr /= 16
-        return lr / 8 if setup.cluster == ONE_MACHINE else lr
+        if setup.cluster == ONE_MACHINE:
+            return FIRST_LR / HEADLINE.ranks
+        is_server = setup.method == "parameter_server"  # which adds the updates of its workers
+        if setup.cluster == HEADLINE:
+            return FIRST_LR / 16 if is_server else FIRST_LR
+        lr = self._best_lr(Setup(setup.method, HEADLINE, setup.epochs))
+        return lr * HEADLINE.ranks / setup.cluster.ranks if is_server else lr
 
     def _trial(self, setup: Setup, lr: float) -> dict[str, Any]:
         def wait_trained() -> dict[str, float]:
@@ -147,6 +165,11 @@ def main() -> int:
     stored_runs.add_options(parser)
     parser.add_argument("--data", type=Path, required=True, help="CIFAR-10")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument(
+        "--reuse-lrs",
+        action="store_true",
+        help="save a quarter of the time by using the headline's learning rates on all clusters",
+    )
     arguments = parser.parse_args()
     setups = dict.fromkeys(setup for part in arguments.parts for setup in PARTS[part])
     if arguments.quick:
@@ -161,7 +184,8 @@ def main() -> int:
         ThreadPoolExecutor(3 * arguments.jobs) as threads,
     ):
         small_images.cache_images(arguments.data, Path(folder), size=32)
-        list(threads.map(Experiment(stored, pool, Path(folder)).measure, setups))
+        experiment = Experiment(stored, pool, Path(folder), arguments.reuse_lrs)
+        list(threads.map(experiment.measure, setups))
     return stored.finish()
 
 

@@ -10,6 +10,9 @@ speed.
 For each task and mix of speeds, GradientMail's settings are tuned one at a time on runs of the full
 length. Of lasgd, only the learning rate is tuned. Both then run with other seeds, and lasgd also
 for shorter times. Each run is stored when it ends, and is not repeated without --again.
+
+`ddp` is synchronous training on a free link, computed in one process. It shows how much any method
+of averaging could gain over GradientMail.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import math
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -29,9 +33,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 from shared import padded_ranks, stored_runs
 from shared.coordinate_search import Settings, search, search_lr
+from shared.development_runs import STEP_S, train_synchronously
 from shared.development_tasks import STEPS, find_task
 from shared.reporting import Bar, make_parser, run_card
-from shared.rival_results import CLUSTERS, SEEDS, TASKS, TUNING_SEED, run_name, speedups
+from shared.rival_results import CLUSTERS, DURATIONS, SEEDS, TASKS, TUNING_SEED, run_name, speedups
 from shared.stored_runs import Runs, StoredRuns
 
 MIN_SPEEDUP = 1.5
@@ -70,7 +75,11 @@ class Comparison:
         self._cluster = cluster
         self._steps = steps
         lr = find_task(task).lr
-        self._settings = {"lasgd": {"lr": lr}, "gradientmail": {"lr": lr} | FIRST_SETTINGS}
+        self._settings = {
+            "lasgd": {"lr": lr},
+            "ddp": {"lr": lr},
+            "gradientmail": {"lr": lr} | FIRST_SETTINGS,
+        }
 
     def tune(self) -> None:
         """Finds the best settings of both methods."""
@@ -82,9 +91,17 @@ class Comparison:
 
     def measure(self, seed: int) -> None:
         """Runs GradientMail, and lasgd for as long and until it has ended with a higher loss."""
-        target = self._final_loss("gradientmail", 1, seed)
-        for duration in (1, 0.5, 0.25):
-            if self._final_loss("lasgd", duration, seed) > target:
+        self._shorten("lasgd", self._final_loss("gradientmail", 1, seed), seed)
+
+    def measure_ddp(self, seed: int) -> None:
+        """Adds the runs of `ddp` after `measure`. It computes in this process, so call it alone."""
+        rival = self._stored.runs[run_name(self._task, self._cluster, "gradientmail", seed)]
+        self._tune_lr("ddp", duration=0.5)
+        self._shorten("ddp", rival["loss"] or math.inf, seed)
+
+    def _shorten(self, method: str, target: float, seed: int) -> None:
+        for duration in reversed(DURATIONS):
+            if self._final_loss(method, duration, seed) > target:
                 break
 
     def _tune_lr(self, method: str, duration: float) -> None:
@@ -110,7 +127,12 @@ class Comparison:
         from shared import gradientmail_run  # not at the top, so that --help needs no package
 
         steps = round(duration * self._steps)
-        run = padded_ranks.PaddedRun(self._task, CLUSTERS[self._cluster], steps, settings, seed)
+        cluster = CLUSTERS[self._cluster]
+        if method == "ddp":
+            task = replace(find_task(self._task), steps=steps)
+            loss = train_synchronously(task, sum(cluster.speeds), settings["lr"], seed)
+            return {"loss": loss, "seconds": steps * STEP_S, "step_ratio": 1.0}
+        run = padded_ranks.PaddedRun(self._task, cluster, steps, settings, seed)
         if method == "lasgd":
             return padded_ranks.measure(run, padded_ranks.train_lasgd)
         return padded_ranks.measure(run, gradientmail_run.train, gradientmail_run.serve)
@@ -139,11 +161,14 @@ def main() -> int:
         Comparison(stored, TASKS[0], "equal", QUICK_STEPS).measure(SEEDS[0])
         return stored.finish()
 
+    seeds = [] if arguments.only_tune else arguments.seeds
     comparisons = [Comparison(stored, task, name, STEPS) for name in CLUSTERS for task in TASKS]
     with ThreadPoolExecutor(arguments.jobs) as threads:
         list(threads.map(Comparison.tune, comparisons))
-        for seed in () if arguments.only_tune else arguments.seeds:
+        for seed in seeds:
             list(threads.map(partial(Comparison.measure, seed=seed), comparisons))
+    for comparison, seed in itertools.product(comparisons, seeds):
+        comparison.measure_ddp(seed)
     return stored.finish()
 
 

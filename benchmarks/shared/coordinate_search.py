@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 Settings = dict[str, Any]
+
+MAX_DOUBLINGS = 10
 
 
 def search(
@@ -35,7 +38,13 @@ def search(
 
 
 def search_lr(loss_of: Callable[[float], float], first_lr: float) -> float:
-    """Doubles or halves `first_lr` until neither neighbor has a lower loss, and returns it."""
-    rates = [first_lr * 2.0**exponent for exponent in range(-10, 11)]
+    """Doubles or halves `first_lr` until neither neighbor has a lower loss, and returns it.
+
+    `loss_of` should store its results, because it is called more than once with some values.
+    """
+    rates = [first_lr * 2.0**exponent for exponent in range(-MAX_DOUBLINGS, MAX_DOUBLINGS + 1)]
+    # A rate that diverges is no better than its neighbors that do, so the search would stop there.
+    while not math.isfinite(loss_of(first_lr)) and first_lr > rates[0]:
+        first_lr /= 2
     best = search(lambda settings: loss_of(settings["lr"]), {"lr": first_lr}, {"lr": rates})
     return best["lr"]

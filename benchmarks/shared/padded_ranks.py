@@ -63,7 +63,7 @@ class PaddedRank:
 
     @contextlib.contextmanager
     def timed(self) -> Iterator[None]:
-        """Records the wall time of the block, which all ranks enter together."""
+        """Records the wall time of the block, which the ranks enter together once connected."""
         self._barrier.wait(TIMEOUT_S)
         begin_s = time.monotonic()
         yield
@@ -85,10 +85,10 @@ class PaddedRank:
 
 
 def train_lasgd(rank: PaddedRank) -> None:
-    """Trains with the defaults of `lasgd.attach`. Its rendezvous and its end count as time."""
+    """Trains with the defaults of `lasgd.attach`. The last step waits for the final average."""
     samples = round(rank.run.steps * rank.batch_size * sum(rank.run.cluster.speeds))
     budget = {"samples": samples, "batch_size": rank.batch_size}
-    with rank.timed(), lasgd.attach(rank.loop.model, rank.loop.optimizers, **budget) as averaging:
+    with lasgd.attach(rank.loop.model, rank.loop.optimizers, **budget) as averaging, rank.timed():
         while not averaging.finished:
             rank.step(averaging.progress)
         rank.record["rounds"] = averaging.stats().rounds

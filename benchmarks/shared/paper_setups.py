@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 RESNET50_BYTES = 4 * 25_557_032
@@ -13,6 +15,8 @@ SLOWDOWN = 2
 """How many times as long the straggler takes for a step."""
 
 EPOCHS = 4.0
+LENGTHS = (0.25, 0.5, 1)
+"""A baseline runs for these fractions of the epochs, to show how soon it has a lower accuracy."""
 SEEDS = (0, 1, 2)
 BATCH_SIZES = {1: 32, 8: 32, 32: 16}
 """The batch size of each rank, by the number of ranks."""
@@ -88,3 +92,8 @@ class Setup:
 
     def __str__(self) -> str:
         return f"{self.method} | {self.cluster} | {self.epochs:g} epochs | seed {self.seed}"
+
+
+def error_rate(run: Mapping[str, float]) -> float:
+    """Returns the top-1 error of a run in percent, or infinity if it has diverged."""
+    return 100 - run["top1"] if run["top1"] else math.inf

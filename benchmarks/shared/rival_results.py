@@ -17,7 +17,7 @@ CLUSTERS = {
 TUNING_SEED = 0
 SEEDS = (1, 2)
 DURATIONS = (0.25, 0.5, 1)
-"""The lengths of lasgd's runs, relative to that of GradientMail."""
+"""The lengths of the other methods' runs, relative to that of GradientMail."""
 
 
 def run_name(task: str, cluster: str, method: str, seed: int, duration: float = 1) -> str:
@@ -25,12 +25,12 @@ def run_name(task: str, cluster: str, method: str, seed: int, duration: float = 
     return f"{task} | {cluster} | {method} x{duration:g} | {seed}"
 
 
-def speedups(runs: Runs, task: str, cluster: str) -> list[Estimate]:
-    """Returns how many times sooner lasgd has GradientMail's final loss, for each stored seed."""
+def speedups(runs: Runs, task: str, cluster: str, method: str = "lasgd") -> list[Estimate]:
+    """Returns how many times sooner `method` has GradientMail's final loss, for each seed."""
     estimates = []
     for seed in SEEDS:
         rival = runs.get(run_name(task, cluster, "gradientmail", seed))
-        own = [runs.get(run_name(task, cluster, "lasgd", seed, each)) for each in DURATIONS]
+        own = [runs.get(run_name(task, cluster, method, seed, each)) for each in DURATIONS]
         points = [(run["seconds"], run["loss"] or math.inf) for run in own if run]
         if rival and points:
             seconds = time_to_reach(rival["loss"] or math.inf, points)
