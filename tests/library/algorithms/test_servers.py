@@ -7,9 +7,14 @@ from __future__ import annotations
 import math
 
 import pytest
+import torch
 
+from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
+from lasgd.library.algorithms import registry
 from quadratics import Run
+from shared.virtual_training import TrainingLoop, train_simulated
 
 TARGETS = [4.0, -2.0, 7.0]
 STEP_S = [1.0, 2.6, 1.7]  # no two pushes at the same moment until 10 s
@@ -117,3 +122,24 @@ def test_what_the_server_is_sent_after_the_end_of_the_run_is_dropped_and_nobody_
     )
     assert ended.cluster.ended_s is not None and ended.cluster.ended_s < 50.0
     assert all(rank.counters.waited_s <= ended.cluster.ended_s for rank in ended.ranks)
+
+
+def test_the_running_statistics_of_many_workers_converge():
+    ranks = 32
+    batch = torch.tensor([[4.0], [6.0]])
+    loops = []
+    for _ in range(ranks):
+        model = torch.nn.BatchNorm1d(1, momentum=0.3)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+        loops.append(TrainingLoop(model, [optimizer], lambda model: model(batch).sum()))
+    simulation = SimulationConfig(
+        registry.find("parameter_server"),
+        ranks,
+        StepTimes(1.0, sigma=0.1),
+        NetworkModel(ranks, math.inf),
+        ModelSize(4),
+        samples=20 * ranks,
+        batch_size=1,
+    )
+    trained = train_simulated(simulation, loops)
+    assert trained.running_mean.item() == pytest.approx(5.0, abs=0.01)  # 5 x 0.7^20 is 0.004

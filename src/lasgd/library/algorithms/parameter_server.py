@@ -14,7 +14,7 @@ H is `run_state.local_steps_between_rounds`, which the paper calls n_push = n_fe
 staleness of i's update: the number of other updates applied to X since i's pull, at least 1.
 Without `staleness_aware` every update counts in full. The server is a thread of rank 0, so rank 0's
 worker never waits for a link. X applies n updates where synchronous SGD applies their mean, so 1/n
-of the learning rate moves X as far per sample.
+of the learning rate moves X as far per sample. Updates of buffers count 1/n.
 
 Differences from the sources: each worker has its own optimizer, and thus its own momentum; one
 server holds the whole vector; the run ends with an exact average of the workers' replicas.
@@ -66,6 +66,9 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         yield from local_steps(steps)
         sent = replica.snapshot(fragment)
         update = sent.values.sub_(server_model)
+        # No learning rate scales the updates of running statistics, and their stale sum would
+        # diverge with many workers.
+        update[update.numel() - sent.buffers :].div_(run_state.world_size)
         yield Send(SERVER, MessageChannel.EXCHANGE, update, sent.weight, tag=version)
         message = yield Receive(SERVER, until_end=True)
         if isinstance(message, StopResponse):
