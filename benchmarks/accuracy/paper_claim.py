@@ -7,7 +7,8 @@ A small network learns the lossless images of CIFAR-10 in virtual time, on clust
 timing of ResNet-50. paper_claim_on_hosts.py runs the same comparison on real machines.
 
     headline    six methods on 8 ranks with 10 Gbit/s, with three seeds
-    clusters    the same on 8 and 32 ranks, 10 and 100 Gbit/s, with and without a straggler
+    8-ranks     the same with 10 and 100 Gbit/s, with and without a straggler
+    32-ranks    likewise
     delays      slower links
     additions   from plain LASGD to the default of `lasgd`, one addition at a time
     alone       one machine, with and without outer momentum and the boost
@@ -37,6 +38,7 @@ from lasgd.library.algorithms import registry
 from shared import paper_setups, paper_simulation, small_images, stored_runs
 from shared.coordinate_search import search_lr
 from shared.paper_setups import (
+    CLUSTERS,
     EPOCHS,
     HEADLINE,
     LENGTHS,
@@ -72,8 +74,9 @@ def comparison(clusters: Sequence[Cluster], methods: Sequence[str], seed: int = 
 
 PARTS = {
     "headline": [setup for seed in SEEDS for setup in comparison([HEADLINE], [*METHODS], seed)],
-    "clusters": comparison(paper_setups.CLUSTERS, [*METHODS]),
-    "delays": comparison(paper_setups.BY_DELAY, ["plain_lasgd", "sync_sgd", *paper_setups.GOSSIP]),
+    "8-ranks": comparison([each for each in CLUSTERS if each.ranks == 8], [*METHODS]),
+    "32-ranks": comparison([each for each in CLUSTERS if each.ranks == 32], [*METHODS]),
+    "delays": comparison(paper_setups.BY_DELAY, ["plain_lasgd", *paper_setups.GOSSIP]),
     "additions": comparison([HEADLINE, paper_setups.SLOW_LINK], [*paper_setups.ADDITIONS]),
     "alone": [
         Setup(method, ONE_MACHINE, epochs)
@@ -100,8 +103,9 @@ def tuned_as(setup: Setup) -> Setup:
         return Setup(setup.method, ONE_MACHINE, EPOCHS / 2)
     method = LR_SOURCES.get(setup.method, setup.method)
     cluster = trained_as(replace(setup, method=method)).cluster
+    epochs = EPOCHS if setup.epochs > EPOCHS / 2 else setup.epochs
     # A straggler or a link faster than the headline's hardly changes how late the averages are.
-    return Setup(method, Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit)), setup.epochs)
+    return Setup(method, Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit)), epochs)
 
 
 class Experiment:
@@ -116,7 +120,11 @@ class Experiment:
 
     def measure(self, setup: Setup) -> None:
         """Stores the result of `setup` with its best learning rate."""
-        self._stored.measure({str(setup): partial(self._tuned_run, setup)})
+        name = str(setup)
+        if self._stored.runs.get(name, {}).get("has_reused_lr") and not self._reuses_lrs:
+            self._stored.add(name, self._tuned_run(setup))
+        else:
+            self._stored.measure({name: partial(self._tuned_run, setup)})
 
     def _tuned_run(self, setup: Setup) -> dict[str, Any]:
         trained = trained_as(setup)
@@ -138,7 +146,7 @@ class Experiment:
             return FIRST_LR / HEADLINE.ranks
         is_server = setup.method == "parameter_server"  # which adds the updates of its workers
         if setup.cluster == HEADLINE:
-            return FIRST_LR / 16 if is_server else FIRST_LR
+            return FIRST_LR / HEADLINE.ranks if is_server else FIRST_LR
         lr = self._best_lr(Setup(setup.method, HEADLINE, setup.epochs))
         return lr * HEADLINE.ranks / setup.cluster.ranks if is_server else lr
 

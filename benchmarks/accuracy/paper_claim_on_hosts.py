@@ -1,8 +1,8 @@
 r"""Runs the comparison of paper_claim.py with ResNet-50 on real hosts, and writes the same report.
 
-Start it on every host, with one process per GPU:
+Start it on every host, with the same LASGD_SECRET (docs/how-to/multi-host.md) and one GPU each:
 
-    torchrun --nnodes 8 --node-rank INDEX --master-addr FIRST_HOST --nproc-per-node gpu \
+    torchrun --nnodes 8 --node-rank INDEX --master-addr FIRST_HOST \
         benchmarks/accuracy/paper_claim_on_hosts.py --data /data/imagenet --gbit 10 --folder paper
 
 It has never run on ImageNet or on a GPU, only on Tiny ImageNet with two CPU processes.
@@ -10,9 +10,10 @@ It has never run on ImageNet or on a GPU, only on Tiny ImageNet with two CPU pro
 Every method trains with `lasgd train --preset imagenet`, once on the hosts as they are and once
 with a last rank that is slowed down to half its speed. Other options, such as --workers, are passed
 on to it. Each learning rate is first doubled or halved on runs of --tuning-epochs, until both
-neighbors are less accurate. With the defaults, that adds up to about 16 times the 90 epochs.
+neighbors are less accurate. With the defaults, that adds up to about 17 times the 90 epochs.
 
 Rank 0 stores each run when it ends, so the same command continues an interrupted comparison.
+The interrupted run starts again, because a resumed one would have no comparable duration.
 All methods communicate over Gloo, without NCCL or encryption.
 """
 
@@ -168,7 +169,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--data", required=True, help="a folder with train/ and val/")
     parser.add_argument("--folder", type=Path, required=True, help="for the runs and the report")
-    parser.add_argument("--gbit", type=float, required=True, help="the bandwidth, as a label")
+    parser.add_argument("--gbit", type=float, required=True, help="per rank; only a label")
     parser.add_argument("--epochs", type=float, default=IMAGENET["epochs"])
     parser.add_argument("--tuning-epochs", type=float, default=10, help="0 skips the tuning")
     parser.add_argument("--batch-size", type=int, default=IMAGENET["batch_size"], help="per rank")

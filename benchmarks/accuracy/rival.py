@@ -86,7 +86,9 @@ class Comparison:
         self._tune_lr("lasgd", duration=0.5)
         self._tune_lr("gradientmail", duration=1)
         loss_of = partial(self._trial_loss, "gradientmail", 1)
-        self._settings["gradientmail"] = search(loss_of, self._settings["gradientmail"], VALUES)
+        best = search(loss_of, self._settings["gradientmail"], VALUES)
+        # With other fragments, the link may carry more rounds.
+        self._settings["gradientmail"] = search(loss_of, best, {"sync_every": VALUES["sync_every"]})
         self._tune_lr("gradientmail", duration=1)
 
     def measure(self, seed: int) -> None:
@@ -115,6 +117,8 @@ class Comparison:
         name = f"{self._task} | {self._cluster} | {method} | {values}"
         trial = partial(self._run, method, duration, settings, TUNING_SEED)
         self._stored.measure({name: trial}, keep=True)
+        if self._stored.runs[name]["step_ratio"] > MAX_STEP_RATIO:  # the machine was too busy
+            self._stored.add(name, trial())
         return self._stored.runs[name]["loss"] or math.inf
 
     def _final_loss(self, method: str, duration: float, seed: int) -> float:

@@ -19,7 +19,6 @@ from typing import Any
 import gradientmail
 from gradientmail.clock import MonotonicClock
 
-from shared.coordinate_search import Settings
 from shared.padded_ranks import PaddedRank, PaddedRun
 
 POLL_INTERVAL_S = 0.1
@@ -29,7 +28,8 @@ _ALIGNMENTS = {
     "blend": gradientmail.Blend(0.5),
     "carry": gradientmail.Carry(),
 }
-_MERGES = {"mean": gradientmail.WeightedMean(), "radial": gradientmail.Rda("tokens")}
+_EMBEDDINGS = {"transformer": "tokens", "words": "0.weight"}
+"""The table of each task, which radial averaging must leave out."""
 
 
 class _Manager(BaseManager):
@@ -74,7 +74,11 @@ class _ServedMailbox(gradientmail.MemoryMailbox):
         return asyncio.run(getattr(self, method)(*arguments, **options))
 
 
-def _session(model: Any, settings: Settings, mailbox: Any, role: str) -> Any:
+def _session(model: Any, run: PaddedRun, mailbox: Any, role: str) -> Any:
+    settings = run.settings
+    merge = gradientmail.WeightedMean()
+    if settings["merge"] == "radial":
+        merge = gradientmail.Rda(_EMBEDDINGS[run.task_name])
     fragments = min(settings["fragments"], len(list(model.parameters())))
     algorithm = gradientmail.DiLoCo(
         sync_every=settings["sync_every"],
@@ -85,7 +89,7 @@ def _session(model: Any, settings: Settings, mailbox: Any, role: str) -> Any:
         quorum_size=settings["quorum"],
         outer_lr=settings["outer_lr"],
         outer_momentum=settings["outer_momentum"],
-        merge=_MERGES[settings["merge"]],
+        merge=merge,
         delta_dtype="F4",  # its smallest format
         commit_dtype="F4",
     )
@@ -106,13 +110,13 @@ def serve(run: PaddedRun, is_listening: Any) -> None:
     for address in (run.server_address, str(run.folder / "mailbox")):
         threading.Thread(target=_Manager(address).get_server().serve_forever, daemon=True).start()
     is_listening.set()
-    _session(run.task().model(), run.settings, mailbox, "syncer").run(None, ())
+    _session(run.task().model(), run, mailbox, "syncer").run(None, ())
 
 
 def train(rank: PaddedRank) -> None:
     """Trains one rank. Its model ends with the latest global parameters."""
     run = rank.run
-    session = _session(rank.loop.model, run.settings, _RemoteMailbox(run), "learner")
+    session = _session(rank.loop.model, run, _RemoteMailbox(run), "learner")
     session.join()
 
     def step(progress: float) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -37,6 +38,8 @@ def time_to_reach(loss: float, runs: Iterable[tuple[float, float]]) -> Estimate:
     if first_loss <= loss:
         return Estimate(shortest, "<" if first_loss < loss else "")
     for (shorter, higher), (longer, lower) in itertools.pairwise(runs):
+        if lower <= loss and math.isinf(higher):
+            return Estimate(longer, "<")
         if lower <= loss:
             fraction = (higher - loss) / (higher - lower)
             return Estimate(shorter * (longer / shorter) ** fraction)

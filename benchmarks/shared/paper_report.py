@@ -37,16 +37,17 @@ class PaperResults:
     seeds: Sequence[int] = SEEDS
 
     def values(self, key: str, method: str, cluster: Cluster, length: float = 1) -> list[float]:
-        """Returns `top1`, `seconds` or `lr` for each seed that has been run."""
+        """Returns a field, such as `top1` or `seconds`, for each seed that has been run."""
         names = [str(Setup(method, cluster, length * self.epochs, seed)) for seed in self.seeds]
-        return [self.runs[name][key] for name in names if name in self.runs]
+        return [self.runs[name].get(key, 0) for name in names if name in self.runs]
 
     def curve(self, method: str, cluster: Cluster) -> list[tuple[float, float]]:
-        """Returns the mean seconds and top-1 for each length that has been run, in that order."""
+        """Returns the mean seconds and top-1 of each length at which no seed has diverged."""
         points = []
         for length in LENGTHS:
-            if seconds := self.values("seconds", method, cluster, length):
-                top1 = self.values("top1", method, cluster, length)
+            seconds = self.values("seconds", method, cluster, length)
+            top1 = self.values("top1", method, cluster, length)
+            if top1 and all(top1):
                 # Rounding makes the fingerprint of a figure the same on all systems.
                 points.append((round(fmean(seconds), 3), round(fmean(top1), 3)))
         return points
@@ -65,17 +66,22 @@ def rows(results: PaperResults, clusters: Sequence[Cluster]) -> Iterator[list[st
     """Yields the head, and for each cluster the methods' accuracies and speedups."""
     yield ["cluster", *METHODS.values()]
     for cluster in clusters:
-        yield [str(cluster), *(_cell(results, method, cluster) for method in METHODS)]
+        yield [str(cluster), *(cell(results, method, cluster) for method in METHODS)]
 
 
-def _cell(results: PaperResults, method: str, cluster: Cluster) -> str:
+def cell(results: PaperResults, method: str, cluster: Cluster) -> str:
+    """Formats the accuracy of a method, with the range of its seeds, and its speedup."""
     accuracies = results.values("top1", method, cluster)
     if not accuracies:
         return "not run"
+    if not all(accuracies):
+        return "diverged"
     text = f"{fmean(accuracies):.1f} %"
+    if any(results.values("has_reused_lr", method, cluster)):
+        text += " †"
     if len(accuracies) > 1:
         text += f" ({markdown.value_range(accuracies)})"
-    if method == "sync_sgd":
+    if method == "sync_sgd" or not results.curve("sync_sgd", cluster):
         return text
     return f"{text}, **{results.speedup(method, cluster)}**"
 
@@ -95,6 +101,9 @@ def draw(data: Mapping[str, Any], path: Path) -> None:
     figure = pyplot().figure(figsize=(10.4, 0.9 + 2.7 * panel_rows), layout="constrained")
     panels = figure.subplots(panel_rows, columns, sharey="row", squeeze=False)
     for axes, (title, curves) in zip(panels.flat, data.items(), strict=True):
+        if not curves["sync_sgd"]:
+            axes.set_axis_off()
+            continue
         synchronous_s, _ = curves["sync_sgd"][-1]
         for method, curve in curves.items():
             durations = [seconds / synchronous_s for seconds, _ in curve]
@@ -119,6 +128,8 @@ def write_report(results: PaperResults, clusters: Sequence[Cluster], folder: Pat
         f"Each cell has the top-1 accuracy after {results.epochs:g} epochs, with the range of the",
         "seeds if there are several. The bold speed-up is the duration of a synchronous run that",
         "would end with the same accuracy, divided by the method's duration.",
+        "All methods communicate over Gloo, so DDP with NCCL can be faster than this baseline.",
+        "The parameter server is not sharded, and runs on rank 0.",
     )
     parts = [
         "# Plain LASGD against synchronous SGD, gossip and a parameter server\n",

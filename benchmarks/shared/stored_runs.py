@@ -54,7 +54,7 @@ class StoredRuns:
         ]
         with ThreadPoolExecutor(1 if keep else self._arguments.jobs) as pool:
             for future in [
-                pool.submit(lambda name: self._add(name, runs[name]()), name) for name in names
+                pool.submit(lambda name: self.add(name, runs[name]()), name) for name in names
             ]:
                 future.result()
 
@@ -66,7 +66,8 @@ class StoredRuns:
             self._report.add(bar)
         return self._report.finish(None)
 
-    def _add(self, name: str, record: Mapping[str, Any]) -> None:
+    def add(self, name: str, record: Mapping[str, Any]) -> None:
+        """Stores a run, in place of any earlier one with that name."""
         numbers = (
             f"{key} {value:.5g}" for key, value in record.items() if isinstance(value, int | float)
         )

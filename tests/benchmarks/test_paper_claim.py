@@ -1,0 +1,66 @@
+"""Tests the parts of the paper's experiment on which its conclusions rest."""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+import pytest
+
+from shared import paper_simulation
+from shared.coordinate_search import search_lr
+from shared.interpolation import Estimate, time_to_reach
+from shared.paper_report import PaperResults
+from shared.paper_setups import BATCH_SIZES, HEADLINE, STEP_S, Cluster, Setup
+
+SAMPLES = 256
+
+
+@pytest.fixture
+def images(tmp_path):
+    generator = np.random.default_rng(0)
+    for split, count in (("train", SAMPLES), ("val", 4)):
+        np.save(tmp_path / f"{split}.npy", generator.integers(0, 256, (count, 3, 32, 32), np.uint8))
+        np.save(tmp_path / f"{split}_labels.npy", generator.integers(0, 10, count))
+    return tmp_path
+
+
+def test_ddp_overlaps_the_all_reduce_of_the_small_model_like_that_of_resnet50(images, monkeypatch):
+    monkeypatch.setattr(paper_simulation, "JITTER", 0.0)
+    steps = 20
+    epochs = steps * HEADLINE.ranks * BATCH_SIZES[HEADLINE.ranks] / SAMPLES
+    seconds = paper_simulation.duration_s(Setup("sync_sgd", HEADLINE, epochs), images)
+    # The all-reduce begins after the forward pass. The run may notice its end one step late.
+    assert seconds / steps == pytest.approx(STEP_S * (1 / 3 + HEADLINE.delay), rel=0.07)
+
+
+@pytest.mark.parametrize("method", ["sync_sgd", "sgp"])
+def test_a_synchronous_run_takes_as_long_without_real_gradients(method, images):
+    setup = Setup(method, Cluster(8, 10, has_straggler=True), epochs=2)
+    trained = paper_simulation.train(setup, 0.1, images)
+    assert paper_simulation.duration_s(setup, images) == trained["seconds"]
+
+
+def test_a_less_accurate_method_is_compared_with_a_shorter_synchronous_run():
+    runs = {
+        str(Setup("sync_sgd", HEADLINE, 2)): {"seconds": 100, "top1": 76},
+        str(Setup("sync_sgd", HEADLINE, 4)): {"seconds": 200, "top1": 80},
+        str(Setup("osgp", HEADLINE, 4)): {"seconds": 100, "top1": 78},
+    }
+    speedup = PaperResults(runs, epochs=4).speedup("osgp", HEADLINE)
+    assert speedup == (pytest.approx(math.sqrt(2)), "")
+
+
+def test_a_loss_outside_the_measured_ones_gives_only_a_bound():
+    runs = [(10, 3.0), (20, 2.0)]
+    assert time_to_reach(4.0, runs) == Estimate(10, "<")
+    assert time_to_reach(1.0, runs) == Estimate(20, ">")
+    assert str(time_to_reach(1.0, runs).inverse()) == "< 0.05"
+
+
+@pytest.mark.parametrize("first_lr", [1 / 64, 1 / 4, 16])
+def test_the_best_learning_rate_is_found_even_from_one_that_diverges(first_lr):
+    def loss_of(lr):
+        return math.inf if lr > 1 else abs(math.log2(lr) + 2)
+
+    assert search_lr(loss_of, first_lr) == 1 / 4
