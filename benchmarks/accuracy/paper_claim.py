@@ -100,7 +100,7 @@ def trained_as(setup: Setup) -> Setup:
 def tuned_as(setup: Setup) -> Setup:
     """Returns the setup that gives the learning rate of `setup`."""
     if setup.cluster == ONE_MACHINE:
-        return Setup(setup.method, ONE_MACHINE, EPOCHS / 2)
+        return setup
     method = LR_SOURCES.get(setup.method, setup.method)
     cluster = trained_as(replace(setup, method=method)).cluster
     epochs = EPOCHS if setup.epochs > EPOCHS / 2 else setup.epochs
@@ -148,6 +148,8 @@ class Experiment:
         if setup.cluster == HEADLINE:
             return FIRST_LR / HEADLINE.ranks if is_server else FIRST_LR
         lr = self._best_lr(Setup(setup.method, HEADLINE, setup.epochs))
+        if setup.cluster.gbit < HEADLINE.gbit:
+            return lr / 2
         return lr * HEADLINE.ranks / setup.cluster.ranks if is_server else lr
 
     def _trial(self, setup: Setup, lr: float) -> dict[str, Any]:
@@ -176,7 +178,7 @@ def main() -> int:
     parser.add_argument(
         "--reuse-lrs",
         action="store_true",
-        help="save a quarter of the time by using the headline's learning rates on all clusters",
+        help="save a quarter of the time by deriving all learning rates from the headline's",
     )
     arguments = parser.parse_args()
     setups = dict.fromkeys(setup for part in arguments.parts for setup in PARTS[part])
