@@ -1,7 +1,7 @@
 """Draws the figures of the documentation from the stored results.
 
 python benchmarks/figures.py             all figures
-python benchmarks/figures.py accuracy    one figure, by name
+python benchmarks/figures.py speedup     one figure, by name
 """
 
 from __future__ import annotations
@@ -9,144 +9,58 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
-from accuracy import many_ranks
-from shared.converged_tables import entries_and_target, fastest
-from shared.development_tables import speedup_data
+from shared import converged_results, paper_report, paper_setups, same_command_results
+from shared.development_speedups import speedups_by_mix
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
-from shared.reporting import Result, read_results
-from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs, credited_seconds
-from simulator import calibrate
+from shared.paper_report import STYLES, PaperResults
+from shared.reporting import read_results
 
-# Accuracy against seconds, for the README and docs/results/converged.md
+Measurements = Mapping[str, Any]
+"""The `figures` of a stored result."""
 
-LINE_STYLES: dict[str, dict[str, Any]] = {
-    "lasgd": {"color": ORANGE, "linewidth": 3, "zorder": 3},
-    "plain_lasgd": {"color": ORANGE, "linestyle": "--"},
-    "ad_psgd": {"color": PURPLE},
-    "sgp": {"color": PURPLE, "linestyle": "--"},
-    "sync_sgd": {"color": BLUE},
-    "powersgd": {"color": GREEN},
-    "muon": {"color": BLUE, "linestyle": "--"},
-    "alone": {"color": GREY},
+# Unchanged programs
+
+MACHINES = {
+    "1+1/3": {"label": "a second machine at a third of the speed", "color": GREEN, "marker": "^"},
+    "1+1": {"label": "two equal machines", "color": ORANGE, "marker": "o"},
+    "1+1+1+1": {"label": "four equal machines", "color": BLUE, "marker": "s"},
 }
 
 
-def accuracy_data(results: Mapping[str, Result], study: str) -> dict[str, Any]:
-    """Returns the target, and (seconds, top-1 in percent) of each method with its fastest settings
-    and first seed.
-    """
-    entries, target = entries_and_target(results, study)
-    curves = {}
-    for name in LINE_STYLES:
-        if (entry := fastest(entries, [name], target, is_balanced=True)) is not None:
-            points = [
-                [point["seconds"], point["top1"]]
-                for point in entry.curve(entry.runs[0], is_balanced=True)
-            ]
-            curves[name] = {"title": entry.title, "points": points}
-    return {"target": target, "curves": curves}
+def same_command_data(measurements: Measurements) -> dict[str, dict[str, list[float]]]:
+    """Returns the speedup and the improvement of the result in percent, by program and machines."""
+    data: dict[str, dict[str, list[float]]] = {}
+    for each in same_command_results.comparisons(measurements):
+        if each.condition in MACHINES:
+            values = [round(each.speedup, 3), round(-each.worse_percent, 3)]
+            data.setdefault(each.entry["title"].replace("`", ""), {})[each.condition] = values
+    return data
 
 
-def draw_accuracy(data: Mapping[str, Any], name: str, title: str, min_top1: float) -> None:
-    """Plots accuracy against time on a logarithmic axis, as the image `name`."""
-    figure, axes = pyplot().subplots(figsize=(9.6, 4.2), layout="constrained")
-    for method, curve in data["curves"].items():
-        seconds, top1 = zip(*curve["points"], strict=True)
-        label = f"{curve['title']}: {top1[-1]:.1f} %"
-        axes.plot(seconds, top1, label=label, marker="o", markevery=[-1], **LINE_STYLES[method])
-    target = data["target"]
-    axes.axhline(target, color=GREY, linewidth=1, linestyle=":", label=f"target: {target:.1f} %")
-    axes.set(xscale="log", xlabel="virtual seconds", ylabel="test accuracy, %")
-    axes.set(xlim=(30, None), ylim=(min_top1, target + 5))
-    ticks = [tick for tick in (30, 100, 300, 1000, 3000) if tick < axes.get_xlim()[1]]
-    axes.set_xticks(ticks, [f"{tick:,}" for tick in ticks])
-    axes.set_title(f"{title}: eight ranks, 20 Mbit/s links, one straggler", loc="left", size=12)
-    figure.legend(loc="outside right center", frameon=False, labelcolor="linecolor")
-    save(figure, IMAGES / f"{name}.svg", data)
-
-
-# Accuracy against seconds with more and more ranks, for docs/results/accuracy.md
-
-NAMES = {
-    "lasgd": "lasgd",
-    "sync_sgd": "plain synchronous SGD",
-    "local_sgd": "local SGD",
-    "osgp": "gossip (OSGP)",
-}
-COLOURS = dict(zip(NAMES, (ORANGE, GREY, BLUE, GREEN), strict=True))
-
-
-def many_ranks_data(results: Mapping[str, Result]) -> dict[str, dict[str, list[list[float]]]]:
-    """Returns (seconds, top-1 in percent) of each run, by cluster and algorithm, sorted by time."""
-    panels: dict[str, dict[str, list[list[float]]]] = {}
-    records = [
-        *results["many_ranks"]["figures"]["records"],
-        *results["straggler"]["figures"]["records"],
-    ]
-    for run in sorted(
-        records, key=lambda run: (run.get("slowest", 1), run["ranks"], run["seconds"])
-    ):
-        if run["delay"] == many_ranks.REFERENCE_DELAY:
-            slow = f", one {run['slowest']:g} times slower" if run.get("slowest", 1) > 1 else ""
-            curves = panels.setdefault(f"{run['ranks']} ranks{slow}", {name: [] for name in NAMES})
-            curves[run["algorithm"]].append([run["seconds"], run["top1"]])
-    return panels
-
-
-def draw_many_ranks(panels: Mapping[str, Mapping[str, Sequence[Sequence[float]]]]) -> None:
-    """Plots accuracy against time, with one panel per cluster and one point per run."""
-    figure, plots = pyplot().subplots(
-        1, len(panels), sharex=True, sharey=True, figsize=(10.4, 3.4), layout="constrained"
-    )
-    for axes, (title, curves) in zip(plots, panels.items(), strict=True):
-        for name, runs in curves.items():
-            axes.plot(*zip(*runs, strict=True), "o-", color=COLOURS[name], label=NAMES[name])
-        axes.set(title=title, xscale="log", xlabel="seconds")
-        axes.set_xticks([50, 100, 200, 500], ["50", "100", "200", "500"])
-        axes.minorticks_off()
+def draw_same_command(data: Mapping[str, Any], path: Path) -> None:
+    """Plots one row per program, with its speedups on the left and its results on the right."""
+    figure, panels = pyplot().subplots(1, 2, sharey=True, figsize=(10.4, 4.4), layout="constrained")
+    programs = sorted(data, key=str.lower, reverse=True)
+    for column, axes in enumerate(panels):
+        for condition, style in MACHINES.items():
+            rows = [row for row, program in enumerate(programs) if condition in data[program]]
+            values = [data[programs[row]][condition][column] for row in rows]
+            axes.plot(values, rows, linestyle="", markersize=7, alpha=0.85, **style)
         axes.grid(True)
-    plots[0].set_ylabel("top-1, %")
-    plots[0].legend(frameon=False, fontsize=8, labelcolor=GREY)
-    save(figure, IMAGES / "many_ranks.svg", panels)
+    speed, result = panels
+    speed.set_yticks(range(len(programs)), programs)
+    speed.set(title="Sooner?", xlabel="times as fast as one machine", xlim=(1, 4))
+    result.set(title="As good?", xlabel="% worse (left) or better (right) than one machine")
+    result.axvline(0, color=GREY, linewidth=1)
+    legend = speed.get_legend_handles_labels()
+    figure.legend(*legend, loc="outside upper right", ncols=len(MACHINES), frameon=False)
+    save(figure, path, data)
 
 
-# Held-out loss against seconds, for docs/results/language_model.md
-
-
-def language_model_data(result: Result) -> dict[str, list[list[float]]]:
-    """Returns (seconds, held-out loss) of each entry, from the pretrained to the final model."""
-    runs, curves = result["figures"]["runs"], {}
-    for entry, run in best_runs(runs).items():
-        points = [[0.0, runs["initial"]["loss"]], *run["curve"], [run["wall_s"], run["loss"]]]
-        if entry != "lasgd":  # the evaluations are evenly spaced in steps, and so in credited time
-            interval_s = credited_seconds(run) / (len(points) - 1)
-            points = [[index * interval_s, loss] for index, (_, loss) in enumerate(points)]
-        curves[entry] = points
-    return curves
-
-
-def draw_language_model(results: Mapping[str, Result]) -> None:
-    """Plots the loss of every entry against time, if the benchmark has been run."""
-    if "language_model" not in results:
-        return
-    curves = language_model_data(results["language_model"])
-    figure, axes = pyplot().subplots(figsize=(7.2, 3.8), layout="constrained")
-    colors = dict(zip(LANGUAGE_MODEL_ENTRIES, (ORANGE, GREEN, GREY), strict=True))
-    for entry, curve in curves.items():
-        label = f"{LANGUAGE_MODEL_ENTRIES[entry]}: {curve[-1][1]:.3f}"
-        axes.plot(*zip(*curve, strict=True), "o-", color=colors[entry], label=label)
-    axes.set_title(
-        "Fine-tuning distilgpt2 on four ranks whose fp32 all-reduce takes 400 steps", loc="left"
-    )
-    axes.set(xlabel="seconds, including the start and the end", ylabel="held-out loss")
-    axes.grid(True)
-    axes.legend(frameon=False, labelcolor="linecolor")
-    save(figure, IMAGES / "language_model.svg", curves)
-
-
-# The speedup over one machine against the delay, for the README
+# Scripts that call `attach`
 
 MIX_STYLES = {
     "4 ranks": ("four equal machines", ORANGE),
@@ -155,11 +69,10 @@ MIX_STYLES = {
 }
 
 
-def draw_speedup(data: Mapping[str, Sequence[Mapping[str, float]]]) -> None:
-    """Plots the measured and the estimated speedups, with one panel per mix of speeds."""
-    figure, panels = pyplot().subplots(
-        1, len(data), sharey=True, figsize=(9.6, 3.6), layout="constrained"
-    )
+def draw_speedup(data: Mapping[str, Any], path: Path) -> None:
+    """Plots the speedup over one machine against the delay, with one panel per mix of speeds."""
+    figure = pyplot().figure(figsize=(9.6, 3.6), layout="constrained")
+    panels = figure.subplots(1, len(data), sharey=True)
     for axes, (mix, points) in zip(panels, data.items(), strict=True):
         title, color = MIX_STYLES[mix]
         columns = {name: [point[name] for point in points] for name in points[0]}
@@ -170,33 +83,97 @@ def draw_speedup(data: Mapping[str, Sequence[Mapping[str, float]]]) -> None:
             positions, *extremes, color=color, alpha=0.2, linewidth=0, label="range of six tasks"
         )
         axes.plot(columns["mean"], "o-", color=color, label="their geometric mean")
-        axes.plot(columns["estimate"], "--", color=GREY, label="lasgd's estimate")
-        for position, point in enumerate(points):
-            mean = point["mean"]
-            offset = (-16, -14) if point["estimate"] > mean else (0, 10)  # away from the estimate
-            text = f"{mean:.1f}"
-            axes.annotate(text, (position, mean), offset, textcoords="offset points", color=color)
+        for point in enumerate(columns["mean"]):
+            axes.annotate(f"{point[1]:.1f}", point, (0, 10), textcoords="offset points", c=color)
         axes.set_xticks(positions, [f"{delay:,.0f}" for delay in columns["delay"]])
         axes.set(title=title, ylim=(0, 4.2), xmargin=0.1)
     panels[0].set_ylabel("times as fast as the best machine alone")
-    panels[1].set_xlabel("D, the local steps that an fp32 all-reduce takes, in a run of 800 steps")
+    panels[1].set_xlabel("delay: the steps that an fp32 all-reduce takes, in a run of 800 steps")
     panels[-1].legend(frameon=False, fontsize=9, labelcolor=GREY)
-    save(figure, IMAGES / "speedup.svg", data)
+    save(figure, path, data)
+
+
+# The paper's algorithm and our additions
+
+
+def paper_claim_data(measurements: Measurements) -> dict[str, Any]:
+    """Returns the curves of the paper's experiment."""
+    return paper_report.figure_data(PaperResults(measurements["runs"]), paper_setups.CLUSTERS)
+
+
+def additions_data(measurements: Measurements) -> dict[str, dict[str, tuple[float, float]]]:
+    """Returns the seconds and the accuracy with the first seed, by link and method."""
+    results = PaperResults(measurements["runs"], seeds=paper_setups.SEEDS[:1])
+    data = {}
+    for cluster in (paper_setups.HEADLINE, paper_setups.SLOW_LINK):
+        title = f"{cluster}: an all-reduce takes {cluster.delay:.2g} steps"
+        methods = [*paper_setups.ADDITIONS, "sync_sgd"]
+        data[title] = {method: results.curve(method, cluster)[-1] for method in methods}
+    return data
+
+
+def draw_additions(data: Mapping[str, Any], path: Path) -> None:
+    """Plots the accuracy after each addition, with one panel per link."""
+    figure = pyplot().figure(figsize=(10.4, 3.3), layout="constrained")
+    panels = figure.subplots(1, len(data), sharex=True, sharey=True)
+    for axes, (title, runs) in zip(panels, data.items(), strict=True):
+        accuracies = [runs[method][1] for method in paper_setups.ADDITIONS]
+        axes.plot(accuracies, list(paper_setups.ADDITIONS.values()), **STYLES["plain_lasgd"])
+        for row, top1 in enumerate(accuracies):
+            position = {"xytext": (-9, -8), "textcoords": "offset points", "ha": "right"}
+            axes.annotate(f"{top1:.1f}", (top1, row), color=ORANGE, **position)
+        synchronous_s, synchronous_top1 = runs["sync_sgd"]
+        own_s, _ = runs["lasgd"]
+        label = f"synchronous SGD, which\ntakes {synchronous_s / own_s:.1f} times as long"
+        axes.axvline(synchronous_top1, color=BLUE, linestyle="--", linewidth=1.2, label=label)
+        axes.set(title=title, xlabel="final top-1 accuracy, %", xmargin=0.17, ymargin=0.12)
+        axes.legend(loc="lower left", frameon=False, labelcolor="linecolor", fontsize=9)
+    panels[0].invert_yaxis()
+    save(figure, path, data)
+
+
+# CIFAR-10 to 90 %
+
+COLORS = {"lasgd": ORANGE, "osgp": GREEN, "sync_sgd": BLUE, "powersgd": PURPLE}
+
+
+def draw_converged(curves: Mapping[str, Any], path: Path) -> None:
+    """Plots the accuracy against time on a logarithmic axis."""
+    figure, axes = pyplot().subplots(figsize=(9.6, 3.6), layout="constrained")
+    for method, points in curves.items():
+        seconds = [point["seconds"] for point in points]
+        top1 = [point["top1"] for point in points]
+        label = f"{converged_results.TITLES[method]}: {top1[-1]:.1f} %"
+        axes.plot(seconds, top1, "o-", label=label, markevery=[-1], color=COLORS[method])
+    axes.axhline(converged_results.TARGET, color=GREY, linewidth=1, linestyle=":")
+    axes.set(xscale="log", xlabel="virtual seconds", ylabel="top-1 accuracy, %", ylim=(40, 95))
+    axes.set_xticks([30, 100, 300, 1000, 3000])
+    axes.xaxis.set_major_formatter("{x:,.0f}")
+    figure.legend(loc="outside right center", frameon=False, labelcolor="linecolor")
+    save(figure, path, curves)
 
 
 # The command
 
-FIGURES: dict[str, Callable[[Mapping[str, Result]], None]] = {
-    "accuracy": lambda results: draw_accuracy(
-        accuracy_data(results, "full_accuracy"), "accuracy", "CIFAR-10", min_top1=40
+
+class Figure(NamedTuple):
+    """The name of a stored result, and the functions that select and draw its data."""
+
+    result: str
+    select: Callable[[Measurements], Any]
+    draw: Callable[[Any, Path], None]
+
+
+FIGURES = {
+    "additions": Figure("paper_claim", additions_data, draw_additions),
+    "converged": Figure(
+        "converged", lambda stored: converged_results.curves(stored["runs"]), draw_converged
     ),
-    "algorithms": lambda results: draw_accuracy(
-        accuracy_data(results, "cifar10"), "algorithms", "ResNet-8 on CIFAR-10", min_top1=55
+    "paper_claim": Figure("paper_claim", paper_claim_data, paper_report.draw),
+    "same_command": Figure("same_command", same_command_data, draw_same_command),
+    "speedup": Figure(
+        "development_set", lambda stored: speedups_by_mix(stored["runs"]), draw_speedup
     ),
-    "calibration": lambda results: calibrate.draw(results["calibrate"]),
-    "language_model": draw_language_model,
-    "many_ranks": lambda results: draw_many_ranks(many_ranks_data(results)),
-    "speedup": lambda results: draw_speedup(speedup_data(results)),
 }
 
 
@@ -213,7 +190,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error(f"{unknown[0]!r} is not known; known: {', '.join(FIGURES)}")
     results = read_results()
     for name in names:
-        FIGURES[name](results)
+        figure = FIGURES[name]
+        figure.draw(figure.select(results[figure.result]["figures"]), IMAGES / f"{name}.svg")
     return 0
 
 

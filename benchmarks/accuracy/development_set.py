@@ -12,7 +12,8 @@ each total speed of DDP. lasgd gets that of DDP. Stored runs are not repeated, s
 when the algorithm changes.
 
 The group `alone` trains one machine for shorter and longer times, which turns a loss into a
-speedup. The group `rival` tunes shared/decoupled_diloco.py, and shortens lasgd's runs to match it.
+speedup. That machine also tries outer momentum, and with SGD the boost. The figure in the
+documentation needs `--groups plotted alone --seeds 0`.
 """
 
 from __future__ import annotations
@@ -35,28 +36,33 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.library.common.errors import format_count
-from shared import decoupled_diloco, small_images, stored_runs
-from shared.coordinate_search import Settings, search
+from lasgd.library.core.update_rule.outer_momentum import DEFAULT_BOOST
+from shared import small_images, stored_runs
+from shared.coordinate_search import search_lr
 from shared.development_clusters import (
     CLUSTERS,
     EQUAL,
     MANY,
+    PLOTTED,
     UNEQUAL,
     UNEQUAL_AND_THIN,
-    WITH_RIVAL,
     WITHOUT_SLOWEST,
     Cluster,
     reference_speed,
 )
-from shared.development_runs import train_lasgd, train_synchronously
-from shared.development_speedups import DURATIONS, SEEDS, scaled_name, speedup_over_rival
+from shared.development_runs import train_alone, train_lasgd, train_synchronously
+from shared.development_speedups import (
+    ALONE_WITH_BOOST,
+    ALONE_WITH_MOMENTUM,
+    DURATIONS,
+    SEEDS,
+    scaled_name,
+)
 from shared.development_tasks import IMAGE_TASKS, NAMES, TUNED_ON, Task, find_task
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns
 
 QUICK_STEPS = 12
-MAX_LR_CHANGES = 4
-RIVAL_SEARCH_PASSES = 2
 
 CLUSTER_GROUPS = {
     "speeds": UNEQUAL,
@@ -64,15 +70,15 @@ CLUSTER_GROUPS = {
     "links": EQUAL,
     "both": UNEQUAL_AND_THIN,
     "many": MANY,
+    "plotted": {label: CLUSTERS[label] for label in PLOTTED},
 }
-GROUPS = [*CLUSTER_GROUPS, "alone", "rival"]
+GROUPS = [*CLUSTER_GROUPS, "alone"]
 MAX_PERCENT_ABOVE_DDP = {
     **dict.fromkeys([*UNEQUAL, "4 ranks"], 2.0),
     "4 ranks, D = 400": 3.5,
     "4 ranks, D = 1,600": 8.0,
     "16 ranks, D = 400": 6.0,
 }
-MIN_SPEEDUP_OVER_RIVAL = 1.5
 
 
 # Measuring
@@ -104,6 +110,7 @@ class TaskRuns:
         """`task(duration)` returns the task with that many times its usual steps."""
         self._name = scaled_name(name, duration)
         self._task = partial(task, duration)
+        self._has_boost = name == "convnet"  # the only task with SGD and momentum
         self._stored = stored
         self._pool = pool
         self._usual = None if duration == 1 else TaskRuns(name, task, stored, pool)
@@ -121,34 +128,27 @@ class TaskRuns:
             runs[name] = partial(self._record, train_lasgd, cluster, lr, seed)
         self._stored.measure(runs)
 
-    def measure_rival(self, label: str, seed: int) -> None:
-        """Tunes the rival on a cluster with the first seed, and then trains it with `seed`."""
-        lr = self._tuned_lr(reference_speed(label))
-        train = partial(self._rival, CLUSTERS[label], lr)
+    def measure_outer_momentum(self) -> None:
+        """Tunes one machine with the outer optimizers of lasgd, with the first seed."""
+        self._tune_alone(ALONE_WITH_MOMENTUM, boost=0.0)
+        if self._has_boost:
+            self._tune_alone(ALONE_WITH_BOOST, DEFAULT_BOOST)
 
-        def trial_name(settings: Settings) -> str:
-            values = " ".join(f"{name}={value:g}" for name, value in settings.items())
-            return f"{self._name} | rival on {label} | {values}"
+    def _tune_alone(self, label: str, boost: float) -> None:
+        prefix = f"{self._name} | {label} |"
 
-        def trial_loss(settings: Settings) -> float:
-            return self._loss(trial_name(settings), partial(train, settings, SEEDS[0]))
+        def loss_of(lr: float) -> float:
+            trial = partial(self._record, train_alone, boost, lr, SEEDS[0])
+            return self._loss(f"{prefix} lr {lr:g}", trial)
 
-        best = decoupled_diloco.START
-        for _ in range(RIVAL_SEARCH_PASSES):
-            best = search(trial_loss, best, decoupled_diloco.VALUES)
-        run = partial(train, best, seed)
-        if seed == SEEDS[0]:
-            run = self._stored.runs[trial_name(best)].copy
-        self._stored.measure({f"{self._name} | rival on {label} | {seed}": run})
-
-    def _rival(self, cluster: Cluster, lr: float, settings: Settings, seed: int) -> dict[str, Any]:
-        train = partial(decoupled_diloco.train_decoupled_diloco, settings=settings)
-        return self._record(train, cluster, lr, seed) | {"settings": settings}
+        lr = search_lr(loss_of, self._tuned_lr(1))
+        best = self._stored.runs[f"{prefix} lr {lr:g}"]
+        self._stored.measure({f"{prefix} {SEEDS[0]}": best.copy})
 
     def _record(
-        self, function: Callable[..., float], ranks: Cluster | float, lr: float, seed: int
+        self, function: Callable[..., float], argument: Cluster | float, lr: float, seed: int
     ) -> dict[str, Any]:
-        loss = self._pool.submit(_train, self._task, function, ranks, lr, seed).result()
+        loss = self._pool.submit(_train, self._task, function, argument, lr, seed).result()
         return {"loss": loss if math.isfinite(loss) else None, "lr": lr}
 
     def _loss(self, name: str, trial: Callable[[], dict[str, Any]]) -> float:
@@ -170,14 +170,8 @@ class TaskRuns:
 
     def _tuned_lr(self, speed: float) -> float:
         """Doubles or halves the learning rate for as long as the loss improves."""
-        loss = partial(self._trial_loss, speed)
         lr = self._task().lr if self._usual is None else self._usual._tuned_lr(speed)
-        factor = 2.0 if loss(2 * lr) < loss(lr) else 0.5
-        for _ in range(MAX_LR_CHANGES):
-            if loss(factor * lr) >= loss(lr):
-                break
-            lr *= factor
-        return lr
+        return search_lr(partial(self._trial_loss, speed), lr)
 
 
 def measure_task(runs_for: Callable[[float], TaskRuns], groups: Sequence[str], seed: int) -> None:
@@ -189,11 +183,7 @@ def measure_task(runs_for: Callable[[float], TaskRuns], groups: Sequence[str], s
     if "alone" in groups:
         for duration in DURATIONS:
             runs_for(duration).measure({}, seed)
-    if "rival" in groups:
-        for label in WITH_RIVAL:
-            runs_for(1).measure_rival(label, seed)
-        for duration in (0.5, 1):
-            runs_for(duration).measure({label: CLUSTERS[label] for label in WITH_RIVAL}, seed)
+            runs_for(duration).measure_outer_momentum()
 
 
 # Bars
@@ -238,11 +228,6 @@ def bars(runs: Runs) -> Iterator[Bar]:
                 what = f"{task} ({seeds}), {label}: loss above {description}"
                 extremes = min(changes), max(changes)
                 yield Bar(what, statistics.fmean(changes), None, limit, " %", extremes)
-        for label in WITH_RIVAL:
-            speedup = speedup_over_rival(runs, task, label)
-            if speedup is not None:
-                what = f"{task}, {label}: speedup over the rival"
-                yield Bar(what, speedup.factor, at_least=MIN_SPEEDUP_OVER_RIVAL)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -269,10 +254,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         for seed in seeds:
             for name in names:
                 task = partial(_task, name, images, arguments.quick)
-                groups = arguments.groups
-                if name in IMAGE_TASKS:  # the rival does not average BatchNorm's statistics
-                    groups = [group for group in groups if group != "rival"]
-                measure_task(partial(TaskRuns, name, task, stored, pool), groups, seed)
+                measure_task(partial(TaskRuns, name, task, stored, pool), arguments.groups, seed)
     return stored.finish()
 
 

@@ -36,7 +36,7 @@ from shared.char_lm import CharTask, help_texts
 from shared.paced_baselines import train_alone, train_powersgd
 from shared.paced_runs import MAX_STEP_RATIO, Plan, measure, train_lasgd
 from shared.reporting import Bar, make_parser, run_card
-from shared.slow_link_tables import LANGUAGE_MODEL_ENTRIES, best_runs
+from shared.slow_link_results import LANGUAGE_MODEL_ENTRIES, best_runs
 from shared.stored_runs import Runs, StoredRuns
 
 MODEL, DELAY, SECONDS, EVALUATIONS = "distilbert/distilgpt2", 400, 480.0, 4

@@ -46,7 +46,7 @@ from lasgd.library.core.collectives.communication_controller import QUANTIZE_STE
 from lasgd.library.core.update_rule.optimizer_rules import groups_with_rules
 from lasgd.library.core.update_rule.outer_momentum import default_outer_settings
 from lasgd.library.system.cpu_cores import usable_cores
-from shared.reporting import Bar, Report, make_parser, read_results, result_path, run_card
+from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.small_images import (
     BATCH,
     SIZE,
@@ -276,22 +276,6 @@ def rates_for(runs: Sequence[Run], records: Sequence[dict[str, Any]]) -> list[fl
     ]
 
 
-def rerun_lasgd(
-    stored: Sequence[dict[str, Any]], seed: int, pool: ProcessPoolExecutor, folder: Path
-) -> list[dict[str, Any]]:
-    """Returns the `stored` records, with those of `lasgd` rerun at their learning rates."""
-    baselines = [record for record in stored if record["algorithm"] != LASGD]
-    ours = [record for record in stored if record["algorithm"] == LASGD]
-    # The longest runs come first, so that all cores stay busy until the end.
-    ours.sort(key=lambda record: -record["ranks"] * record["steps"])
-    runs = [
-        Run(record["ranks"], LASGD, record["delay"], record["steps"], seed, record["slowest"])
-        for record in ours
-    ]
-    rates = [record["lr"] for record in ours]
-    return [*baselines, *pool.map(measure, runs, rates, repeat(folder))]
-
-
 def untuned_runs(steps: int, seed: int) -> list[Run]:
     """Returns the runs that reuse the learning rate of a smaller one."""
     longest = [
@@ -309,12 +293,7 @@ def main() -> int:
         metavar="TIMES",
         help="run 16 ranks, one of them slower by this factor",
     )
-    parser.add_argument(
-        "--only-ours", action="store_true", help="rerun only the stored runs of lasgd"
-    )
     arguments = parser.parse_args()
-    if arguments.only_ours and arguments.quick:
-        parser.error("--only-ours repeats the stored runs at full length, so it excludes --quick")
     slowest, steps = arguments.slowest, 20 if arguments.quick else STEPS
     if slowest is None:
         counts = (4,) if arguments.quick else TUNED_RANKS
@@ -322,25 +301,16 @@ def main() -> int:
         runs = [run for ranks in counts for run in plan_runs(ranks, steps, arguments.seed)]
     else:
         name, runs = "straggler", runs_with_a_straggler(steps, arguments.seed, slowest)
-    notes = []
     with (
         tempfile.TemporaryDirectory() as temporary,
         ProcessPoolExecutor(usable_cores(), get_context("spawn")) as pool,
     ):
         folder = Path(temporary)
         cache_images(arguments.data, folder)
-        if arguments.only_ours:
-            stored = read_results()[name]
-            records = rerun_lasgd(stored["figures"]["records"], arguments.seed, pool, folder)
-            notes.append(
-                "Only `lasgd` was run. The other runs and all learning rates are those stored with "
-                f"commit {stored['card']['commit']}."
-            )
-        else:
-            records = list(pool.map(tune_lr, runs, repeat(folder)))
-            if slowest is None and not arguments.quick:
-                runs = untuned_runs(steps, arguments.seed)
-                records += pool.map(measure, runs, rates_for(runs, records), repeat(folder))
+        records = list(pool.map(tune_lr, runs, repeat(folder)))
+        if slowest is None and not arguments.quick:
+            runs = untuned_runs(steps, arguments.seed)
+            records += pool.map(measure, runs, rates_for(runs, records), repeat(folder))
     records.sort(
         key=lambda record: (record["ranks"], record["algorithm"] != LASGD, record["steps"] > steps)
     )
@@ -355,7 +325,6 @@ def main() -> int:
         settings["how many times slower one rank is"] = slowest
     report = Report(name, run_card(settings, [arguments.seed]))
     report.figures = {"worth": sample_efficiency_table(records), "records": records}
-    report.notes = notes
     for bar in bars(records):
         report.add(bar)
     return report.finish(result_path(name, arguments))

@@ -22,13 +22,13 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from shared import small_images, stored_runs
-from shared.development_clusters import CLUSTERS, MIXES, WITH_RIVAL
+from shared.development_clusters import CLUSTERS, MIXES
 from shared.development_runs import train_lasgd
 from shared.development_tasks import NAMES, find_task
 from shared.reporting import Bar, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns
 
-REPEATED = [*MIXES, *WITH_RIVAL]
+REPEATED = [*MIXES, "4 ranks, D = 400", "1, 1/4, 1/4, 1/4, D = 400"]
 MAX_MEAN_PERCENT = 1.0
 MAX_TASK_PERCENT = 2.0
 

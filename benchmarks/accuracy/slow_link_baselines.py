@@ -36,7 +36,7 @@ from shared.char_lm import CharTask
 from shared.coordinate_search import Settings, search
 from shared.paced_runs import MAX_STEP_RATIO, Plan, measure, train_lasgd
 from shared.reporting import Bar, make_parser, run_card
-from shared.slow_link_tables import CONDITIONS, TITLES, best_trial, speedup
+from shared.slow_link_results import CONDITIONS, TITLES, best_trial, speedup
 from shared.stored_runs import Runs, StoredRuns
 
 DELAY, SECONDS, SLOWDOWN, LASGD_SECONDS = 400, 80.0, 4, (20.0, 40.0, 80.0)

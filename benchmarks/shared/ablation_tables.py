@@ -1,4 +1,4 @@
-"""Tabulates the stored runs of accuracy/ablation.py."""
+"""Tabulates the stored runs of accuracy/ablation.py and accuracy/optimizer_classes.py."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from statistics import fmean
 from typing import Any
 
 from shared.ablation_mechanisms import MECHANISMS
+from shared.markdown import table
 from shared.reporting import Result
 from shared.stored_runs import Runs
 
@@ -37,10 +38,10 @@ def _change(pairs: Sequence[Pair], key: str) -> str:
     return f"{percent:+.1f} %" if percent < 1000 else "diverges"
 
 
-def ablation_rows(results: Mapping[str, Result], study: str) -> Iterator[Sequence[str]]:
-    """Tabulates what each mechanism of the result `study` buys. The first row is the head."""
+def ablation_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
+    """Tabulates what each mechanism buys. The first row is the head."""
     yield ("mechanism or constant", "nodes", "case", "steps", "seeds", "loss without it", "time")
-    runs = results[study]["figures"]["runs"] if study in results else {}
+    runs = results["ablation"]["figures"]["runs"]
     for name, by_case in comparisons(runs).items():
         for index, (case, pairs) in enumerate(by_case.items()):
             nodes = pairs[0][0]["nodes"]
@@ -48,3 +49,19 @@ def ablation_rows(results: Mapping[str, Result], study: str) -> Iterator[Sequenc
             head = ("", "") if index else (label, f"{nodes:,}" if nodes else "-")
             changes = _change(pairs, "loss"), _change(pairs, "seconds")
             yield *head, case, str(pairs[0][0]["steps"]), str(len(pairs)), *changes
+
+
+def optimizer_rules(results: Mapping[str, Result]) -> str:
+    """Tabulates how far each rule's mean loss is above that of one process, by world size."""
+    rules = {"UNCHANGED": "unchanged", "RMSPROP": "RMSprop's rule", "ADAM": "Adam's rule"}
+    rows = []
+    for name, figures in results["optimizer_classes"]["figures"].items():
+        alone = figures["alone"]
+        mean = fmean(alone)
+        cells = dict.fromkeys(rules, "-")
+        for rule, by_world_size in figures["losses"].items():
+            excesses = [100 * (fmean(losses) / mean - 1) for losses in by_world_size]
+            cells[rule] = " / ".join(f"{excess:+.1f}" for excess in excesses) + " %"
+        cells[figures["rule"]] = f"**{cells[figures['rule']]}**"
+        rows.append((name, f"{mean:.3f} ({min(alone):.3f} to {max(alone):.3f})", *cells.values()))
+    return table([("optimizer", "loss of one process", *rules.values()), *rows])

@@ -52,8 +52,8 @@ UNEQUAL_AND_THIN = {
 MANY = {"16 ranks, D = 400": Cluster((1,) * 16, 400)}
 CLUSTERS = UNEQUAL | EQUAL | UNEQUAL_AND_THIN | MANY
 
-WITH_RIVAL = ("4 ranks, D = 400", "1, 1/4, 1/4, 1/4, D = 400")
-"""The clusters on which the rival of decoupled_diloco.py is tuned and measured."""
+PLOTTED = [*MIXES, *(f"{mix}, D = 400" for mix in MIXES), "4 ranks, D = 1,600"]
+"""The clusters in the figure of the results. On slower links, a run warns of no gain."""
 
 
 def reference_speed(name: str) -> float:

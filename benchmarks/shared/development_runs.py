@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -107,28 +107,46 @@ def train_lasgd(task: Task, cluster: Cluster, lr: float, seed: int) -> float:
     return task.held_out_loss(mean)
 
 
+def train_alone(task: Task, boost: float, lr: float, seed: int) -> float:
+    """Returns the held-out loss of one machine with the outer momentum that several would get."""
+    loops = create_loops(task, 1, lr, seed)
+    groups = groups_with_rules(loops[0].optimizers)
+    settings = default_outer_settings(groups, ranks=2, fragments="auto", given={"boost": boost})
+    model = train_loops(task, Cluster((1,)), loops, seed, settings)
+    if model is None:
+        return math.inf
+    return task.held_out_loss(model)
+
+
 def train_loops(
-    task: Task, cluster: Cluster, loops: Sequence[TrainingLoop], seed: int
+    task: Task,
+    cluster: Cluster,
+    loops: Sequence[TrainingLoop],
+    seed: int,
+    settings: Mapping[str, float] | None = None,
 ) -> nn.Module | None:
-    """Returns the leader's model, which has the final average, or None if training diverges."""
+    """Returns the leader's model, which has the final average, or None if training diverges.
+
+    `settings` replace the default outer momentum and boost.
+    """
     ranks = len(loops)
     trained = [parameter for parameter in loops[0].model.parameters() if parameter.requires_grad]
     vector = ModelSize(sum(parameter.numel() for parameter in trained))
-    all_reduced_bytes = 2 * (ranks - 1) / ranks * vector.nbytes
-    settings = default_outer_settings(groups_with_rules(loops[0].optimizers), ranks, "auto")
+    bytes_per_s = math.inf
+    if ranks > 1:
+        bytes_per_s = 2 * (ranks - 1) / ranks * vector.nbytes / (cluster.delay * STEP_S)
+    settings = default_outer_settings(
+        groups_with_rules(loops[0].optimizers), ranks, "auto", settings
+    )
     simulation = SimulationConfig(
         registry.find("lasgd", settings),
         ranks,
         _StepTimes(cluster, task.steps * STEP_S, seed),
-        NetworkModel(
-            ranks,
-            all_reduced_bytes / (cluster.delay * STEP_S),
-            latency_s=cluster.latency_steps * STEP_S,
-        ),
+        NetworkModel(ranks, bytes_per_s, latency_s=cluster.latency_steps * STEP_S),
         vector,
         samples=round(task.steps * task.batch_size * sum(cluster.speeds)),
         batch_size=task.batch_size,
-        wire="auto",
+        wire="auto" if ranks > 1 else "fp32",
         adapts_steps=True,
     )
     return train_simulated(simulation, loops)

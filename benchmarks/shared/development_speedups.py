@@ -1,30 +1,25 @@
-"""Converts the stored losses of accuracy/development_set.py into speedups.
+"""Converts the stored losses of accuracy/development_set.py into speedups over one machine.
 
-The speedup of A over B is the time in which B reaches a loss, divided by the time in which A does.
-Each time is that of a whole run with its own learning rate and schedule, and is interpolated
-between runs of different lengths.
+The speedup is the length of a run in which that machine would end with the same loss. It is
+interpolated between whole runs, each with its own learning rate and schedule.
 """
 
 from __future__ import annotations
 
 import math
-from statistics import fmean
-from typing import NamedTuple
+from statistics import geometric_mean
 
-from shared.slow_link_tables import seconds_to
+from shared.development_clusters import CLUSTERS, MIXES
+from shared.interpolation import Estimate, time_to_reach
 from shared.stored_runs import Runs
 
 SEEDS = (0, 1, 2)
 DURATIONS = (0.5, 1, 2, 4)
 """The lengths of runs, as multiples of a task's usual steps."""
-
-
-class Speedup(NamedTuple):
-    """A ratio of times to the same loss."""
-
-    factor: float
-    is_bound: bool
-    """Whether the loss is outside those of the measured runs, so that the nearest one counts."""
+ALONE = "DDP 1"
+ALONE_WITH_MOMENTUM = "alone with outer momentum"
+ALONE_WITH_BOOST = "alone with the boost"
+PLOTTED_TASKS = ("transformer", "convnet", "gpt", "gpt-muon", "lora", "words")
 
 
 def scaled_name(task: str, duration: float) -> str:
@@ -32,38 +27,36 @@ def scaled_name(task: str, duration: float) -> str:
     return task if duration == 1 else f"{task} x{duration:g}"
 
 
-def _losses(runs: Runs, task: str, label: str) -> dict[int, float]:
-    """Returns the losses of an entry by seed."""
-    records = {seed: runs.get(f"{task} | {label} | {seed}") for seed in SEEDS}
-    return {seed: record["loss"] or math.inf for seed, record in records.items() if record}
+def _loss(runs: Runs, task: str, label: str) -> float:
+    """Returns the loss with the first seed, or infinity if the run is missing or has diverged."""
+    return runs.get(f"{task} | {label} | {SEEDS[0]}", {}).get("loss") or math.inf
 
 
-def _duration_to_match(runs: Runs, task: str, label: str, target: str) -> Speedup | None:
-    """Returns the length of a run of `label` that ends with the loss of `target`.
-
-    Losses are means over the seeds that all those runs have.
-    """
-    targets = _losses(runs, task, target)
-    by_duration = {each: _losses(runs, scaled_name(task, each), label) for each in DURATIONS}
-    by_duration = {duration: losses for duration, losses in by_duration.items() if losses}
-    seeds = set(targets).intersection(*by_duration.values())
-    if not seeds or len(by_duration) < 2:
-        return None
+def speedup_over_alone(runs: Runs, task: str, label: str) -> Estimate:
+    """Returns the speedup over the fastest machine, which has its best optimizer at each length."""
+    optimizers = (ALONE, ALONE_WITH_MOMENTUM, ALONE_WITH_BOOST)
     points = []
-    for duration, losses in by_duration.items():
-        points.append((duration, fmean(losses[seed] for seed in seeds)))
-    duration, remark = seconds_to(fmean(targets[seed] for seed in seeds), points)
-    return Speedup(min(duration, max(by_duration)), is_bound=bool(remark))
+    for duration in DURATIONS:
+        lowest = min(_loss(runs, scaled_name(task, duration), each) for each in optimizers)
+        points.append((duration, lowest))
+    return time_to_reach(_loss(runs, task, label), points)
 
 
-def speedup_over_alone(runs: Runs, task: str, label: str) -> Speedup | None:
-    """Returns the speedup of an entry over the fastest machine alone, or None without runs."""
-    return _duration_to_match(runs, task, "DDP 1", target=label)
-
-
-def speedup_over_rival(runs: Runs, task: str, label: str) -> Speedup | None:
-    """Returns lasgd's speedup over the rival on a cluster, or None without runs."""
-    duration = _duration_to_match(runs, task, label, target=f"rival on {label}")
-    if duration is None:
-        return None
-    return duration._replace(factor=1 / duration.factor)
+def speedups_by_mix(runs: Runs) -> dict[str, list[dict[str, float]]]:
+    """Returns the geometric mean and the extremes of the tasks' speedups, for each stored delay."""
+    data: dict[str, list[dict[str, float]]] = {mix: [] for mix in MIXES}
+    for label, cluster in CLUSTERS.items():
+        mix = label.partition(", D = ")[0]
+        is_stored = all(f"{task} | {label} | {SEEDS[0]}" in runs for task in PLOTTED_TASKS)
+        if mix not in MIXES or not is_stored:
+            continue
+        factors = [speedup_over_alone(runs, task, label).value for task in PLOTTED_TASKS]
+        point = {
+            "delay": cluster.delay,
+            "mean": geometric_mean(factors),
+            "lowest": min(factors),
+            "highest": max(factors),
+        }
+        # Rounding makes the figure's fingerprint the same on all systems.
+        data[mix].append({name: round(value, 3) for name, value in point.items()})
+    return data

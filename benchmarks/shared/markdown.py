@@ -23,3 +23,11 @@ def value_range(values: Iterable[float], digits: int = 1) -> str:
     values = sorted(values)
     ends = dict.fromkeys(f"{value:.{digits}f}" for value in (values[0], values[-1]))
     return " to ".join(ends)
+
+
+def name_seeds(seeds: Sequence[object]) -> str:
+    """Returns a phrase such as `seed 1` or `seeds 0, 1 and 2`."""
+    *others, last = map(str, seeds)
+    if not others:
+        return f"seed {last}"
+    return f"seeds {', '.join(others)} and {last}"

@@ -134,6 +134,7 @@ def measure(
     return records[0] | {
         "step_ratio": max(record["step_ratio"] for record in records),
         "kbit_per_s": kbit_per_s,
+        # It can exceed 1, because the bytes include those before the first step.
         "link_usage": 8e-3 * sent_bytes / records[0]["seconds"] / kbit_per_s,
         "settings": run.settings,
     }

@@ -102,7 +102,8 @@ def draw(data: Mapping[str, Any], path: Path) -> None:
     panels = figure.subplots(panel_rows, columns, sharey="row", squeeze=False)
     for axes, (title, curves) in zip(panels.flat, data.items(), strict=True):
         if not curves["sync_sgd"]:
-            axes.set_axis_off()
+            axes.set(title=title, xticks=[])
+            axes.text(0.5, 0.5, "no result", ha="center", transform=axes.transAxes)
             continue
         synchronous_s, _ = curves["sync_sgd"][-1]
         for method, curve in curves.items():

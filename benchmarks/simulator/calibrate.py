@@ -48,8 +48,7 @@ from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.library.algorithms import registry
 from lasgd.library.core.status.status_header import RankStatusField
 from lasgd.library.run_folder.records import RunRecord, read_lines, read_run
-from shared.drawing import BLUE, GREY, IMAGES, pyplot, save
-from shared.reporting import RESULTS, Bar, Report, make_parser, result_path, run_card, spread
+from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
 from simulator import all_reduces, messages
 
@@ -74,7 +73,6 @@ SEND_OFFSETS = {
 }
 """The send times of messages to one rank, in units of the transfer time on an idle link."""
 MAX_ERROR, MAX_ERROR_POINTS = 0.10, 2.0
-FIGURE = IMAGES / "calibration.svg"
 
 Intervals = Mapping[int, Sequence[tuple[str, float, float]]]
 """By rank: (kind, begin_s, end_s) since the first local step's begin, as in timeline.json.gz."""
@@ -637,46 +635,6 @@ class _Table:
         )
 
 
-def figure_data(result: Mapping[str, Any]) -> list[list[Any]]:
-    """Returns the label and the median ratio of predicted to measured value for each point of the
-    figure.
-    """
-    return [
-        [
-            f"{name}: {quantity.removesuffix(', s')}",
-            1 + statistics.median(deviation(*pair) for pair in values),
-        ]
-        for name, figures in result["figures"].items()
-        if isinstance(figures, dict) and "predicted" in figures
-        for quantity, values in quantities(
-            [
-                (_from_json(prediction), _from_json(measurement))
-                for prediction, measurement in zip(
-                    figures["predicted"], figures["measured"], strict=True
-                )
-            ]
-        ).items()
-        if quantity in CHECKED_QUANTITIES
-    ]
-
-
-def draw(result: Mapping[str, Any]) -> None:
-    """Plots the ratios of predicted to measured values with the tolerance band."""
-    rows = figure_data(result)
-    labels, ratios = zip(*rows, strict=True)
-    figure, axes = pyplot().subplots(figsize=(8, 0.26 * len(rows) + 0.8), layout="constrained")
-    axes.axvspan(1 - MAX_ERROR, 1 + MAX_ERROR, color=GREY, alpha=0.2, linewidth=0)
-    axes.axvline(1, color=GREY, linewidth=0.8)
-    axes.plot(ratios, range(len(rows), 0, -1), "o", color=BLUE)
-    axes.set_yticks(range(len(rows), 0, -1), labels)
-    reach = max(2 * MAX_ERROR, *(abs(ratio - 1) * 1.1 for ratio in ratios))
-    axes.set_xlim(1 - reach, 1 + reach)
-    axes.set_xlabel("predicted / measured")
-    axes.tick_params(labelsize=8, length=0)
-    axes.spines[:].set_visible(False)
-    save(figure, FIGURE, rows)
-
-
 def _from_json(fields: Mapping[str, Any]) -> RunStats:
     return RunStats(
         **dict(fields) | {"staleness": {int(steps): n for steps, n in fields["staleness"].items()}}
@@ -768,8 +726,6 @@ def main(argv: Sequence[str] | None = None) -> int:
     is_complete = is_whole and tuple(arguments.conditions) == CONDITIONS
     store = result_path("calibrate", arguments, is_complete)
     code = report.finish(store)
-    if store == RESULTS / "calibrate.json":
-        draw(report.as_json())
     return code
 
 

@@ -31,7 +31,7 @@ from public_programs import PADDING, PROGRAMS, Folders, Program
 from lasgd.emulation.network_namespaces import ShapedNetwork
 from program_runs import Cluster, Machine
 from shared.reporting import RESULTS, Report, make_parser, run_card
-from shared.same_command_tables import ALONE, CONDITIONS, VISIT, Condition, bars
+from shared.same_command_results import ALONE, CONDITIONS, VISIT, Condition, bars
 
 NAME = "same_command"
 LOG = "micro_batches.txt"

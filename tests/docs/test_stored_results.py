@@ -8,24 +8,21 @@ import figures
 import render
 from shared.drawing import IMAGES, data_fingerprint
 from shared.reporting import FOLDER, read_results
-from simulator import calibrate
 
 RESULTS = read_results()
-FIGURE_DATA = {
-    "accuracy": lambda: figures.accuracy_data(RESULTS, "full_accuracy"),
-    "algorithms": lambda: figures.accuracy_data(RESULTS, "cifar10"),
-    "calibration": lambda: calibrate.figure_data(RESULTS["calibrate"]),
-    "language_model": lambda: figures.language_model_data(RESULTS["language_model"]),
-    "many_ranks": lambda: figures.many_ranks_data(RESULTS),
-    "speedup": lambda: figures.speedup_data(RESULTS),
-    "two_machines": lambda: RESULTS["recording"]["figures"]["transcripts"],
-}
+
+
+def figure_data(name):
+    if name == "two_machines":  # which its benchmark draws
+        return RESULTS["recording"]["figures"]["transcripts"]
+    figure = figures.FIGURES[name]
+    return figure.select(RESULTS[figure.result]["figures"])
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in IMAGES.glob("*.svg")))
 def test_a_figure_shows_the_stored_figures(name):
     shown = (IMAGES / f"{name}.svg").read_text(encoding="utf-8")
-    assert data_fingerprint(FIGURE_DATA[name]()) in shown, "run python benchmarks/figures.py"
+    assert data_fingerprint(figure_data(name)) in shown, "run python benchmarks/figures.py"
 
 
 def test_the_tables_show_the_stored_results():

@@ -25,7 +25,7 @@ MIN_SPEEDUP = 1.1
 NEWS_FACTOR = 1.1
 """The speed-up of the same machines is printed again if it has changed by this factor."""
 SMALL_BATCH_NORM_SAMPLES = 24
-"""The user is told if BatchNorm gets fewer samples. See docs/results/unchanged.md."""
+"""The user is told if BatchNorm gets fewer samples. See docs/results/users.md."""
 SILENCE_S = 45.0
 """If a helper has not been used or refused for this long, the user is told."""
 PUBLISH_INTERVAL_S = 3.0

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 TRANSFERS_SCALE = 0.3
 """It was fitted to the losses of a small transformer on four ranks.
-docs/results/unequal_ranks.md compares the estimate with the speedups of six other tasks."""
+docs/results/users.md has the measured speedups of six other tasks."""
 
 
 def expected_speedup(ranks: float, transfers: float) -> float:

@@ -1,0 +1,114 @@
+"""The generated paragraphs and tables of docs/results/researchers.md, and of the README."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from statistics import fmean
+
+from lasgd.lab.compare.results import first_crossing
+from shared import converged_results, paper_report, paper_setups, rival_results
+from shared.markdown import name_seeds, paragraph, table
+from shared.paper_report import PaperResults
+from shared.paper_setups import GOSSIP, HEADLINE, METHODS, ONE_MACHINE, SEEDS, SINGLE_MACHINE
+from shared.reporting import Result
+
+
+def _paper_results(results: Mapping[str, Result], seeds: tuple[int, ...] = SEEDS) -> PaperResults:
+    return PaperResults(results["paper_claim"]["figures"]["runs"], seeds=seeds)
+
+
+def paper_headline(results: Mapping[str, Result]) -> str:
+    """States the outcome on eight ranks in one sentence."""
+    paper = _paper_results(results)
+
+    def speedup(method: str) -> str:
+        by_seed = [_paper_results(results, (seed,)).speedup(method, HEADLINE) for seed in SEEDS]
+        return f"**{paper.speedup(method, HEADLINE)} times** ({min(by_seed)} to {max(by_seed)})"
+
+    gossip = max(GOSSIP, key=lambda method: paper.speedup(method, HEADLINE))
+    own, synchronous = (
+        fmean(paper.values("top1", each, HEADLINE)) for each in ("plain_lasgd", "sync_sgd")
+    )
+    return paragraph(
+        "On eight simulated ranks with the timing of ResNet-50 on 10 Gbit/s, the paper's plain",
+        f"algorithm trains CIFAR-10 {speedup('plain_lasgd')} as fast as synchronous SGD to the",
+        f"same accuracy, against {speedup(gossip)} for the best gossip method, but after equal",
+        f"epochs it has {own:.1f} % instead of {synchronous:.1f} % ({name_seeds(SEEDS)}).",
+    )
+
+
+def paper_clusters(results: Mapping[str, Result]) -> str:
+    """Tabulates the accuracy and the speedup of every method on every cluster."""
+    return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS))
+
+
+def paper_delays(results: Mapping[str, Result]) -> str:
+    """Tabulates the same for ever slower links, with the first seed."""
+    paper = _paper_results(results, SEEDS[:1])
+    methods = ["plain_lasgd", *GOSSIP]
+    rows = [["link", "delay", *(METHODS[method] for method in methods)]]
+    for cluster in paper_setups.BY_DELAY:
+        cells = [paper_report.cell(paper, method, cluster) for method in methods]
+        rows.append([f"{cluster.gbit:g} Gbit/s", f"{cluster.delay:.2g}", *cells])
+    return table(rows)
+
+
+def single_machine(results: Mapping[str, Result]) -> str:
+    """Tabulates one machine with each optimizer, and the speedups of eight ranks over it."""
+    paper = _paper_results(results, SEEDS[:1])
+    methods = {"lasgd": "`lasgd`", "plain_lasgd": "plain LASGD", "sync_sgd": "synchronous SGD"}
+    rows = [
+        ["one machine with", "its top-1", *(f"speed-up of {name}" for name in methods.values())]
+    ]
+    for optimizer, label in SINGLE_MACHINE.items():
+        [top1] = paper.values("top1", optimizer, ONE_MACHINE)
+        speedups = [paper.speedup(each, HEADLINE, (optimizer, ONE_MACHINE)) for each in methods]
+        rows.append([label, f"{top1:.1f} %", *map(str, speedups)])
+    return table(rows)
+
+
+def default_headline(results: Mapping[str, Result]) -> str:
+    """States the speedups of the defaults over the best single machine and over GradientMail."""
+    paper = _paper_results(results, SEEDS[:1])
+    alone = min(paper.speedup("lasgd", HEADLINE, (each, ONE_MACHINE)) for each in SINGLE_MACHINE)
+    runs = results["rival"]["figures"]["runs"]
+    factors = []
+    for task, cluster in itertools.product(rival_results.TASKS, rival_results.CLUSTERS):
+        factors += rival_results.speedups(runs, task, cluster)
+    extremes = f"{min(factors)} to {max(factors)}"
+    return paragraph(
+        f"With our additions, those eight ranks are **{alone} times** as fast as one machine that",
+        f"may use the same optimizer ({name_seeds(SEEDS[:1])}). On emulated links on which an",
+        f"all-reduce takes {rival_results.DELAY} steps, `lasgd` is **{extremes}",
+        "times** as fast as a tuned GradientMail, an implementation of Decoupled DiLoCo",
+        f"({name_seeds(results['rival']['card']['seeds'])}).",
+    )
+
+
+def rival(results: Mapping[str, Result]) -> str:
+    """Tabulates the mean losses of lasgd and GradientMail, and the speedups of each seed."""
+    runs = results["rival"]["figures"]["runs"]
+    seeds = results["rival"]["card"]["seeds"]
+    head = ["task", "speeds", "loss of GradientMail", "loss of `lasgd`", "speed-up of `lasgd`"]
+    rows = [[*head, "speed-up of DDP on a free link"]]
+    for task, cluster in itertools.product(rival_results.TASKS, rival_results.CLUSTERS):
+        row = [f"`{task}`", cluster]
+        for method in ("gradientmail", "lasgd"):
+            names = [rival_results.run_name(task, cluster, method, seed) for seed in seeds]
+            row.append(f"{fmean(runs[name]['loss'] for name in names):.3f}")
+        for method in ("lasgd", "ddp"):
+            row.append(" and ".join(map(str, rival_results.speedups(runs, task, cluster, method))))
+        rows.append(row)
+    return table(rows)
+
+
+def converged(results: Mapping[str, Result]) -> str:
+    """States each method's final accuracy and its time to 90 %."""
+    target = converged_results.TARGET
+    rows = [["method", "final top-1", f"time to {target:g} %"]]
+    for method, curve in converged_results.curves(results["converged"]["figures"]["runs"]).items():
+        seconds = first_crossing(curve, target, "seconds")
+        time = "not reached" if seconds is None else f"{seconds:,.0f} s"
+        rows.append([converged_results.TITLES[method], f"{curve[-1]['top1']:.1f} %", time])
+    return table(rows)
