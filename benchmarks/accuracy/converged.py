@@ -1,6 +1,6 @@
 """Trains CIFAR-10 to 90 % on eight simulated ranks with a slow link and a straggler.
 
-    python benchmarks/accuracy/converged.py --data cifar10-png --jobs 2
+    python benchmarks/accuracy/converged.py --data cifar10-png --jobs 2 --again
     python benchmarks/accuracy/converged.py --data cifar10-png --methods lasgd --again
 
 The images must be the lossless ones. A baseline's learning rate is doubled or halved on shorter

@@ -15,7 +15,8 @@ timing of ResNet-50. paper_claim_on_hosts.py runs the same comparison on real ma
 
 A learning rate is doubled or halved with the first seed, until both neighbors are less accurate.
 `tuned_as` says on which runs. Each run is stored when it ends and is not repeated, so the command
-can be interrupted. Delete the stored result after a change to an algorithm.
+can be interrupted. Delete the stored result after a change to an algorithm, because --again keeps
+the trials.
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ def tuned_as(setup: Setup) -> Setup:
     method = LR_SOURCES.get(setup.method, setup.method)
     cluster = trained_as(replace(setup, method=method)).cluster
     epochs = EPOCHS if setup.epochs > EPOCHS / 2 else setup.epochs
-    # A straggler or a link faster than the headline's hardly changes how late the averages are.
+    # To save time, a straggler or a link faster than the headline's gets no tuning of its own.
     return Setup(method, Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit)), epochs)
 
 
@@ -141,7 +142,7 @@ class Experiment:
         return search_lr(lambda lr: error_rate(self._trial(setup, lr)), self._first_lr(setup))
 
     def _first_lr(self, setup: Setup) -> float:
-        """Returns where the search begins. A good guess only saves trials."""
+        """Returns where the search begins. With --reuse-lrs, this is the rate itself."""
         if setup.cluster == ONE_MACHINE:
             return FIRST_LR / HEADLINE.ranks
         is_server = setup.method == "parameter_server"  # which adds the updates of its workers
@@ -178,7 +179,7 @@ def main() -> int:
     parser.add_argument(
         "--reuse-lrs",
         action="store_true",
-        help="save a quarter of the time by deriving all learning rates from the headline's",
+        help="save time by deriving all learning rates from the headline's",
     )
     arguments = parser.parse_args()
     setups = dict.fromkeys(setup for part in arguments.parts for setup in PARTS[part])

@@ -47,7 +47,7 @@ class PaperResults:
         for length in LENGTHS:
             seconds = self.values("seconds", method, cluster, length)
             top1 = self.values("top1", method, cluster, length)
-            if top1 and all(top1):
+            if top1 and all(top1):  # a run that has diverged is stored with 0
                 # Rounding makes the fingerprint of a figure the same on all systems.
                 points.append((round(fmean(seconds), 3), round(fmean(top1), 3)))
         return points

@@ -104,7 +104,7 @@ def rival(results: Mapping[str, Result]) -> str:
 
 
 def converged(results: Mapping[str, Result]) -> str:
-    """States each method's final accuracy and its time to 90 %."""
+    """Tabulates each method's final accuracy and its time to 90 %."""
     target = converged_results.TARGET
     rows = [["method", "final top-1", f"time to {target:g} %"]]
     for method, curve in converged_results.curves(results["converged"]["figures"]["runs"]).items():
