@@ -33,6 +33,7 @@ from shared import stored_runs
 from shared.converged_results import BATCH_SIZE, EPOCHS, RANKS, SLOWDOWN, STEP_S, TARGET, TITLES
 from shared.coordinate_search import search_lr
 from shared.powersgd import add_powersgd, compressed_size
+from shared.push_sum_network import without_push_sum_contention
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns
 from shared.whitened_cnn import WhitenedCNN
@@ -85,6 +86,7 @@ def simulate(method: str, values: dict[str, Any]) -> dict[str, Any]:
         tempfile.TemporaryDirectory() as folder,
         patch.object(recipe_run, "make_optimizer", make_variant),
         patch.object(ImageFileDataset, "__getitem__", decode_once),
+        without_push_sum_contention(algorithm),
     ):
         try:
             recipe_run.run_simulation(settings, Path(folder))

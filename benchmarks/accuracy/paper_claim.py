@@ -7,6 +7,7 @@ A small network learns the lossless images of CIFAR-10 in virtual time, on clust
 timing of ResNet-50. paper_claim_on_hosts.py runs the same comparison on real machines.
 
     headline    six methods on 8 ranks with 10 Gbit/s, with three seeds
+    fp16        synchronous SGD there, with the timing of fp16 gradients
     8-ranks     the same with 10 and 100 Gbit/s, with and without a straggler
     32-ranks    likewise
     delays      slower links
@@ -75,6 +76,7 @@ def comparison(clusters: Sequence[Cluster], methods: Sequence[str], seed: int = 
 
 PARTS = {
     "headline": [setup for seed in SEEDS for setup in comparison([HEADLINE], [*METHODS], seed)],
+    "fp16": [setup for seed in SEEDS for setup in comparison([paper_setups.WITH_FP16], [], seed)],
     "8-ranks": comparison([each for each in CLUSTERS if each.ranks == 8], [*METHODS]),
     "32-ranks": comparison([each for each in CLUSTERS if each.ranks == 32], [*METHODS]),
     "delays": comparison(paper_setups.BY_DELAY, ["plain_lasgd", *paper_setups.GOSSIP]),
@@ -112,8 +114,7 @@ def tuned_as(setup: Setup) -> Setup:
 class Experiment:
     """Adds runs, and the trials of their learning rates, to the stored ones. Thread-safe."""
 
-    def __init__(self, stored: StoredRuns, pool: Executor, images: Path, reuses_lrs: bool):
-        self._reuses_lrs = reuses_lrs
+    def __init__(self, stored: StoredRuns, pool: Executor, images: Path):
         self._stored = stored
         self._pool = pool
         self._images = images
@@ -121,18 +122,11 @@ class Experiment:
 
     def measure(self, setup: Setup) -> None:
         """Stores the result of `setup` with its best learning rate."""
-        name = str(setup)
-        if self._stored.runs.get(name, {}).get("has_reused_lr") and not self._reuses_lrs:
-            self._stored.add(name, self._tuned_run(setup))
-        else:
-            self._stored.measure({name: partial(self._tuned_run, setup)})
+        self._stored.measure({str(setup): partial(self._tuned_run, setup)})
 
     def _tuned_run(self, setup: Setup) -> dict[str, Any]:
         trained = trained_as(setup)
-        tuned = tuned_as(setup)
-        is_reused = self._reuses_lrs and tuned.cluster not in (HEADLINE, ONE_MACHINE)
-        lr = self._first_lr(tuned) if is_reused else self._best_lr(tuned)
-        run = self._trial(trained, lr) | {"has_reused_lr": is_reused}
+        run = self._trial(trained, self._best_lr(tuned_as(setup)))
         if trained != setup:
             duration = self._pool.submit(paper_simulation.duration_s, setup, self._images)
             run = run | {"seconds": duration.result()}
@@ -142,7 +136,7 @@ class Experiment:
         return search_lr(lambda lr: error_rate(self._trial(setup, lr)), self._first_lr(setup))
 
     def _first_lr(self, setup: Setup) -> float:
-        """Returns where the search begins. With --reuse-lrs, this is the rate itself."""
+        """Returns where the search begins."""
         if setup.cluster == ONE_MACHINE:
             return FIRST_LR / HEADLINE.ranks
         is_server = setup.method == "parameter_server"  # which adds the updates of its workers
@@ -176,11 +170,6 @@ def main() -> int:
     stored_runs.add_options(parser)
     parser.add_argument("--data", type=Path, required=True, help="CIFAR-10")
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
-    parser.add_argument(
-        "--reuse-lrs",
-        action="store_true",
-        help="save time by deriving all learning rates from the headline's",
-    )
     arguments = parser.parse_args()
     setups = dict.fromkeys(setup for part in arguments.parts for setup in PARTS[part])
     if arguments.quick:
@@ -195,7 +184,7 @@ def main() -> int:
         ThreadPoolExecutor(3 * arguments.jobs) as threads,
     ):
         small_images.cache_images(arguments.data, Path(folder), size=32)
-        experiment = Experiment(stored, pool, Path(folder), arguments.reuse_lrs)
+        experiment = Experiment(stored, pool, Path(folder))
         list(threads.map(experiment.measure, setups))
     return stored.finish()
 

@@ -39,7 +39,7 @@ class PaperResults:
     def values(self, key: str, method: str, cluster: Cluster, length: float = 1) -> list[float]:
         """Returns a field, such as `top1` or `seconds`, for each seed that has been run."""
         names = [str(Setup(method, cluster, length * self.epochs, seed)) for seed in self.seeds]
-        return [self.runs[name].get(key, 0) for name in names if name in self.runs]
+        return [self.runs[name][key] for name in names if name in self.runs]
 
     def curve(self, method: str, cluster: Cluster) -> list[tuple[float, float]]:
         """Returns the mean seconds and top-1 of each length at which no seed has diverged."""
@@ -77,8 +77,6 @@ def cell(results: PaperResults, method: str, cluster: Cluster) -> str:
     if not all(accuracies):
         return "diverged"
     text = f"{fmean(accuracies):.1f} %"
-    if any(results.values("has_reused_lr", method, cluster)):
-        text += " †"
     if len(accuracies) > 1:
         text += f" ({markdown.value_range(accuracies)})"
     if method == "sync_sgd" or not results.curve("sync_sgd", cluster):

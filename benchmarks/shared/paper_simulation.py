@@ -23,6 +23,7 @@ from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.core.update_rule.outer_momentum import DEFAULT_BOOST, MIN_FRAGMENTS
 from shared.fast_cifar import FastCifar, lr_factor, make_optimizer
 from shared.paper_setups import BATCH_SIZES, JITTER, RESNET50_BYTES, SLOWDOWN, STEP_S, Setup
+from shared.push_sum_network import without_push_sum_contention
 from shared.virtual_training import TrainingLoop, train_timed
 
 LATENCY_S = 25e-6
@@ -95,4 +96,5 @@ def _simulate(
         adapts_steps="outer_momentum" in settings,
         buckets=DDPOverlapModel(scale * buckets.first_bytes, scale * buckets.other_bytes),
     )
-    return train_timed(simulation, loops)
+    with without_push_sum_contention(algorithm):
+        return train_timed(simulation, loops)

@@ -11,7 +11,15 @@ from shared import paper_simulation
 from shared.coordinate_search import search_lr
 from shared.interpolation import Estimate, time_to_reach
 from shared.paper_report import PaperResults
-from shared.paper_setups import BATCH_SIZES, HEADLINE, STEP_S, Cluster, Setup
+from shared.paper_setups import (
+    BATCH_SIZES,
+    HEADLINE,
+    RESNET50_BYTES,
+    SLOW_LINK,
+    STEP_S,
+    Cluster,
+    Setup,
+)
 
 SAMPLES = 256
 
@@ -32,6 +40,14 @@ def test_ddp_overlaps_the_all_reduce_of_the_small_model_like_that_of_resnet50(im
     seconds = paper_simulation.duration_s(Setup("sync_sgd", HEADLINE, epochs), images)
     # The all-reduce begins after the forward pass. The run may notice its end one step late.
     assert seconds / steps == pytest.approx(STEP_S * (1 / 3 + HEADLINE.delay), rel=0.07)
+
+
+def test_a_round_of_sgp_takes_one_step_and_one_message_on_a_slow_link(images):
+    steps = 30
+    epochs = steps * SLOW_LINK.ranks * BATCH_SIZES[SLOW_LINK.ranks] / SAMPLES
+    seconds = paper_simulation.duration_s(Setup("sgp", SLOW_LINK, epochs), images)
+    message_s = 8 * RESNET50_BYTES / (1e9 * SLOW_LINK.gbit)
+    assert seconds / steps == pytest.approx(STEP_S + message_s, rel=0.05)
 
 
 @pytest.mark.parametrize("method", ["sync_sgd", "sgp"])
