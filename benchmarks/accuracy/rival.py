@@ -8,8 +8,8 @@ which an fp32 all-reduce takes 400 steps. They are equally fast, or three have a
 speed.
 
 For each task and mix of speeds, GradientMail's settings are tuned one at a time on runs of the full
-length. Of lasgd, only the learning rate is tuned. Both then run with other seeds, and lasgd also
-for shorter times. Each run is stored when it ends, and is not repeated without --again.
+length, and three of lasgd's on runs of half the length. Both then run with other seeds, and lasgd
+also for shorter times. Each run is stored when it ends, and is not repeated without --again.
 
 `ddp` is synchronous training on a free link, computed in one process. It shows how much any method
 of averaging could gain over GradientMail.
@@ -20,7 +20,7 @@ from __future__ import annotations
 import itertools
 import math
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
@@ -64,6 +64,9 @@ VALUES = {
     "fragments": (4, 8, 16),
     "in_flight": (2, 4),
 }
+LASGD_DEFAULTS = {"fragments": 4, "outer_momentum": 0.65}
+LASGD_VALUES = {"fragments": (1, 4), "outer_momentum": (0.65, 0.85)}
+"""In sparse rounds with Adam, any lower outer momentum has the same effect as the default."""
 
 
 class Comparison:
@@ -84,12 +87,16 @@ class Comparison:
     def tune(self) -> None:
         """Finds the best settings of both methods."""
         self._tune_lr("lasgd", duration=0.5)
+        self._settings["lasgd"] |= LASGD_DEFAULTS
+        self._search("lasgd", LASGD_VALUES, duration=0.5)
+        self._refine_lr("lasgd", duration=0.5)
+
         self._tune_lr("gradientmail", duration=1)
-        loss_of = partial(self._trial_loss, "gradientmail", 1)
-        best = search(loss_of, self._settings["gradientmail"], VALUES)
+        self._search("gradientmail", VALUES, duration=1)
         # With other fragments, the link may carry more rounds.
-        self._settings["gradientmail"] = search(loss_of, best, {"sync_every": VALUES["sync_every"]})
+        self._search("gradientmail", {"sync_every": VALUES["sync_every"]}, duration=1)
         self._tune_lr("gradientmail", duration=1)
+        self._refine_lr("gradientmail", duration=1)
 
     def measure(self, seed: int) -> None:
         """Runs GradientMail, and lasgd for as long and until it has ended with a higher loss."""
@@ -111,6 +118,15 @@ class Comparison:
         loss_of = partial(self._trial_loss, method, duration)
         lr = search_lr(lambda lr: loss_of(first | {"lr": lr}), first["lr"])
         self._settings[method] = first | {"lr": lr}
+
+    def _refine_lr(self, method: str, duration: float) -> None:
+        """Tries the rates halfway between the best one of `_tune_lr` and its neighbors."""
+        lr = self._settings[method]["lr"]
+        self._search(method, {"lr": (round(0.7 * lr, 6), lr, round(1.4 * lr, 6))}, duration)
+
+    def _search(self, method: str, values: Mapping[str, Sequence[Any]], duration: float) -> None:
+        loss_of = partial(self._trial_loss, method, duration)
+        self._settings[method] = search(loss_of, self._settings[method], values)
 
     def _trial_loss(self, method: str, duration: float, settings: Settings) -> float:
         values = " ".join(f"{name}={value}" for name, value in settings.items())

@@ -85,10 +85,18 @@ class PaddedRank:
 
 
 def train_lasgd(rank: PaddedRank) -> None:
-    """Trains with the defaults of `lasgd.attach`. The last step waits for the final average."""
-    samples = round(rank.run.steps * rank.batch_size * sum(rank.run.cluster.speeds))
-    budget = {"samples": samples, "batch_size": rank.batch_size}
-    with lasgd.attach(rank.loop.model, rank.loop.optimizers, **budget) as averaging, rank.timed():
+    """Trains with `lasgd.attach`. The last step waits for the final average."""
+    settings = dict(rank.run.settings)
+    del settings["lr"]
+    fragments = settings.pop("fragments", "auto")
+    averaging = lasgd.attach(
+        rank.loop.model,
+        rank.loop.optimizers,
+        samples=round(rank.run.steps * rank.batch_size * sum(rank.run.cluster.speeds)),
+        batch_size=rank.batch_size,
+        config=lasgd.AveragingConfig(fragments=fragments, algorithm_settings=settings),
+    )
+    with averaging, rank.timed():
         while not averaging.finished:
             rank.step(averaging.progress)
         rank.record["rounds"] = averaging.stats().rounds

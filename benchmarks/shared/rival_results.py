@@ -16,7 +16,7 @@ CLUSTERS = {
 }
 TUNING_SEED = 0
 SEEDS = (1, 2)
-DURATIONS = (0.25, 0.5, 1)
+DURATIONS = (0.25, 0.5, 0.7, 1)
 """The lengths of the other methods' runs, relative to that of GradientMail."""
 
 
