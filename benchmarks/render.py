@@ -41,6 +41,7 @@ BLOCKS = {
     "overhead": user_blocks.overhead,
     "paper_clusters": research_blocks.paper_clusters,
     "paper_delays": research_blocks.paper_delays,
+    "paper_fp16": research_blocks.paper_fp16,
     "paper_headline": research_blocks.paper_headline,
     "rival": research_blocks.rival,
     "run_cards": run_cards,

@@ -128,6 +128,7 @@ def write_report(results: PaperResults, clusters: Sequence[Cluster], folder: Pat
         "seeds if there are several. The bold speed-up is the duration of a synchronous run that",
         "would end with the same accuracy, divided by the method's duration.",
         "All methods communicate over Gloo, so DDP with NCCL can be faster than this baseline.",
+        "SGP and OSGP lose bandwidth if a message takes longer than a step.",
         "The parameter server is not sharded, and runs on rank 0.",
     )
     parts = [

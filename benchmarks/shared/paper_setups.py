@@ -6,6 +6,8 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from lasgd.library.communication.transport.cost import ring_bytes_sent
+
 RESNET50_BYTES = 4 * 25_557_032
 STEP_S = 0.1
 """The assumed duration of a step of ResNet-50, which is 2,560 images/s with a batch of 256."""
@@ -59,7 +61,7 @@ class Cluster:
     @property
     def delay(self) -> float:
         """The duration of a ring all-reduce of ResNet-50, in steps."""
-        sent_bits = 8 * RESNET50_BYTES * 2 * (self.ranks - 1) / self.ranks
+        sent_bits = 8 * ring_bytes_sent(RESNET50_BYTES, self.ranks)
         return sent_bits / (1e9 * self.gbit) / STEP_S
 
     def __str__(self) -> str:

@@ -10,7 +10,15 @@ from lasgd.lab.compare.results import first_crossing
 from shared import converged_results, paper_report, paper_setups, rival_results
 from shared.markdown import name_seeds, paragraph, table
 from shared.paper_report import PaperResults
-from shared.paper_setups import GOSSIP, HEADLINE, METHODS, ONE_MACHINE, SEEDS, SINGLE_MACHINE
+from shared.paper_setups import (
+    GOSSIP,
+    HEADLINE,
+    METHODS,
+    ONE_MACHINE,
+    SEEDS,
+    SINGLE_MACHINE,
+    Cluster,
+)
 from shared.reporting import Result
 
 
@@ -18,23 +26,39 @@ def _paper_results(results: Mapping[str, Result], seeds: tuple[int, ...] = SEEDS
     return PaperResults(results["paper_claim"]["figures"]["runs"], seeds=seeds)
 
 
+def _with_range(
+    results: Mapping[str, Result], method: str, baseline: tuple[str, Cluster] | None = None
+) -> str:
+    """Formats a speedup on the headline's cluster, and its range over the seeds."""
+    overall = _paper_results(results).speedup(method, HEADLINE, baseline)
+    papers = [_paper_results(results, (seed,)) for seed in SEEDS]
+    by_seed = [paper.speedup(method, HEADLINE, baseline) for paper in papers]
+    return f"**{overall} times** ({min(by_seed)} to {max(by_seed)})"
+
+
 def paper_headline(results: Mapping[str, Result]) -> str:
     """States the outcome on eight ranks in one sentence."""
     paper = _paper_results(results)
-
-    def speedup(method: str) -> str:
-        by_seed = [_paper_results(results, (seed,)).speedup(method, HEADLINE) for seed in SEEDS]
-        return f"**{paper.speedup(method, HEADLINE)} times** ({min(by_seed)} to {max(by_seed)})"
-
     gossip = max(GOSSIP, key=lambda method: paper.speedup(method, HEADLINE))
     own, synchronous = (
         fmean(paper.values("top1", each, HEADLINE)) for each in ("plain_lasgd", "sync_sgd")
     )
     return paragraph(
         "On eight simulated ranks with the timing of ResNet-50 on 10 Gbit/s, the paper's plain",
-        f"algorithm trains CIFAR-10 {speedup('plain_lasgd')} as fast as synchronous SGD to the",
-        f"same accuracy, against {speedup(gossip)} for the best gossip method, but after equal",
-        f"epochs it has {own:.1f} % instead of {synchronous:.1f} % ({name_seeds(SEEDS)}).",
+        f"algorithm trains CIFAR-10 {_with_range(results, 'plain_lasgd')} as fast as synchronous",
+        f"SGD to the same accuracy, against {_with_range(results, gossip)} for the best gossip",
+        f"method, but after equal epochs it has {own:.1f} % instead of {synchronous:.1f} %",
+        f"({name_seeds(SEEDS)}).",
+    )
+
+
+def paper_fp16(results: Mapping[str, Result]) -> str:
+    """States what remains of the headline's speedup if synchronous SGD sends half the bytes."""
+    baseline = ("sync_sgd", paper_setups.WITH_FP16)
+    return paragraph(
+        "All of these methods send fp32. If synchronous SGD alone sends fp16, at no cost in",
+        f"accuracy, the plain algorithm is {_with_range(results, 'plain_lasgd', baseline)} as fast",
+        f"({name_seeds(SEEDS)}).",
     )
 
 
