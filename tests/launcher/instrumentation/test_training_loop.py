@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import itertools
 import weakref
 
 import pytest
@@ -14,6 +15,16 @@ from torch.utils.data import DataLoader
 from lasgd.launcher.instrumentation.passes import Draw, Pass
 from lasgd.launcher.instrumentation.stage import checksum
 from lasgd.launcher.instrumentation.training_loop import MAX_IDLE_STEPS, TrainingLoop
+
+
+class EndlessLoader(DataLoader):
+    """Has epochs of two batches, and one iterator for all of them, as Ultralytics does."""
+
+    def __init__(self):
+        super().__init__(torch.zeros(16, 2), batch_sampler=itertools.repeat(list(range(8))))
+
+    def __len__(self):
+        return 2
 
 
 class Program:
@@ -94,6 +105,28 @@ def test_two_loaders_that_supply_every_step_are_not_divided_also_in_the_next_epo
     assert program.loop.current is None
     program.step(program.begin(), program.begin())
     assert program.loop.current is None
+
+
+@pytest.mark.parametrize("loaded_ahead", [0, 3])
+def test_an_endless_validation_loader_before_every_step_is_not_trained_on(program, loaded_ahead):
+    loader = EndlessLoader()
+    training, validation = program.begin(), Pass(loader)
+    for _ in range(loaded_ahead):
+        validation.draw(lambda: list(range(8)))
+    program.step(training)
+    for _ in range(3):
+        program.step(validation, validation, training)
+        assert program.loop.current is training
+
+
+def test_an_endless_loader_that_supplies_every_step_is_a_second_training_loader(program):
+    loader = EndlessLoader()
+    first, second = program.begin(), Pass(loader)
+    program.step(first)
+    program.step(first, second)
+    for _ in range(3):
+        program.step(first, second)
+        assert program.loop.current is None
 
 
 def test_a_loader_that_was_read_into_a_list_is_forgotten(program):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import weakref
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass
 
 import torch
@@ -60,6 +60,7 @@ class TrainingLoop:
         self._optimizers = weakref.WeakKeyDictionary[Optimizer, _OptimizerUse]()
         self._known_optimizers = weakref.WeakSet[Optimizer]()
         self._deliveries: dict[Pass, tuple[Draw, _Mode]] = {}  # since the latest step
+        self._delivery_counts: Counter[Pass] = Counter()  # likewise
         self._previous_passes: set[Pass] = set()
         self._has_several_loaders = False
         self._steps_without_batch = 0
@@ -126,6 +127,7 @@ class TrainingLoop:
                 self._distrust_mode(pass_)
         self._deliveries.pop(pass_, None)  # the latest one must come last
         self._deliveries[pass_] = draw, self._mode()
+        self._delivery_counts[pass_] += 1
 
     def _distrust_mode(self, pass_: Pass) -> None:
         """Lets passes count only from their first step on, because this one has none."""
@@ -195,6 +197,7 @@ class TrainingLoop:
             if not self._is_evaluation(pass_)
         }
         self._deliveries = {}
+        self._delivery_counts.clear()
         draws, self.draws = self.draws, []
         if not deliveries:  # a trainer may load ahead, or take several steps on one batch
             self._steps_without_batch += 1
@@ -238,6 +241,8 @@ class TrainingLoop:
         """Returns whether other data than the loop's was read completely between two steps."""
         if self.current is None or pass_.number or self._is_training_data(pass_):
             return False
+        if pass_.is_endless:
+            return self._delivery_counts[pass_] >= pass_.length
         return pass_.is_exhausted
 
     def _mode(self) -> _Mode:
