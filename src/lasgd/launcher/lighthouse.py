@@ -36,7 +36,7 @@ from lasgd.library.communication.rendezvous.membership_service import (
     MembershipService,
 )
 from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
-from lasgd.library.system import private_files
+from lasgd.library.system import files, private_files
 from lasgd.library.system.host import host_name
 from lasgd.library.system.terminal import quote_command
 
@@ -145,7 +145,7 @@ class Lighthouse(contextlib.AbstractContextManager):
 
     def retire_invitation(self) -> None:
         """Makes the next run get a new secret, because this one has finished."""
-        self._file.unlink(missing_ok=True)
+        files.remove(self._file)
         self._mark(False)
 
     @property

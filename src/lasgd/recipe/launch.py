@@ -30,6 +30,7 @@ from lasgd.library.run_folder.records import (
     write_run,
 )
 from lasgd.library.run_folder.records import environment as machine_environment
+from lasgd.library.system import files
 from lasgd.library.system.host import loopback_interface
 from lasgd.library.system.signals import SIGKILL
 from lasgd.recipe.display.live import ProgressDisplay
@@ -61,7 +62,7 @@ def launch(
     (out / "logs").mkdir(parents=True, exist_ok=True)
     write_json_atomically(out / "settings.json", settings.model_dump(mode="json"))
     for name in ("run.json", STATE_FILE):  # they describe an earlier attempt
-        (out / name).unlink(missing_ok=True)
+        files.remove(out / name)
 
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join is not None, stack)

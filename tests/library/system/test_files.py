@@ -20,6 +20,15 @@ def test_a_file_is_replaced_once_its_reader_has_closed_it(tmp_path, monkeypatch)
     assert [path.read_text() for path in tmp_path.iterdir()] == ["new"]
 
 
+def test_a_file_is_removed_once_its_reader_has_closed_it(tmp_path, monkeypatch):
+    path = tmp_path / "status.json"
+    path.touch()
+    with open(path) as reader:
+        monkeypatch.setattr(files.time, "sleep", lambda seconds: reader.close())
+        files.remove(path)
+    assert not path.exists()
+
+
 @pytest.mark.parametrize("is_folder", [False, True])
 @pytest.mark.parametrize("is_first_shared", [False, True])
 @pytest.mark.parametrize("is_second_shared", [False, True])

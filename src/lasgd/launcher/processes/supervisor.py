@@ -31,6 +31,7 @@ from lasgd.launcher.processes.rank_process import (
 )
 from lasgd.library.common.rank_state_file import INTERRUPTED, STATE_FILE, pid_file
 from lasgd.library.common.signals import InterruptCounter, signal_handler
+from lasgd.library.system import files
 from lasgd.library.system.signals import SIGKILL, STOP_SIGNALS, block_sigint, return_code
 
 GRACE_S = 5.0
@@ -294,7 +295,7 @@ def _has_pid_file(command: RankCommand) -> bool:
 
 
 def _start_rank(command: RankCommand) -> ChildProcess:
-    command.error_file.unlink(missing_ok=True)
+    files.remove(command.error_file)
     environment = os.environ | command.environment
     environment |= {SUPERVISOR_PID_VARIABLE: str(os.getpid()), ERROR_FILE: str(command.error_file)}
     # SIGINT during interpreter startup would print a traceback, so it stays blocked until

@@ -37,7 +37,7 @@ def reopen_finished(out: Path) -> Path | None:
                 _link_or_copy(path, target / path.name)
         with contextlib.suppress(FileNotFoundError):  # another rank was faster
             files.replace(out / "run.json", target / "run.json")
-            (out / STATE_FILE).unlink()
+            files.remove(out / STATE_FILE)
     except OSError as error:
         raise ConfigurationError(
             f"{out}: the finished model cannot be kept in {target}: {error.strerror}."

@@ -136,7 +136,7 @@ class RankFolderLock:
             if path.parent != self._registry and is_locked(path):
                 raise _in_use_error(folder)
 
-        self._run_file.unlink(missing_ok=True)  # it describes the previous attempt
+        files.remove(self._run_file)  # it describes the previous attempt
 
     def find_moved(self, registered: Sequence[int]) -> None:
         """Finds those live, `registered` ranks that used this folder only in an earlier attempt."""

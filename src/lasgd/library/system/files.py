@@ -9,7 +9,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from lasgd.library.system import host
@@ -24,17 +24,27 @@ RENAME_INTERVAL_S = 0.02
 
 
 def replace(source: Path, target: Path) -> None:
-    """Renames a file or folder atomically, and replaces a file at `target`. Raises OSError.
+    """Renames a file or folder atomically, and replaces a file at `target`. Raises OSError."""
+    _retry_while_open(lambda: os.replace(source, target))
 
-    Windows refuses while any process has either one open, as `lasgd watch` and virus scanners do
-    for a moment. There, it tries for up to `RENAME_TIMEOUT_S`.
+
+def remove(path: Path) -> None:
+    """Deletes a file that another process may be reading, if it exists. Raises OSError."""
+    _retry_while_open(lambda: path.unlink(missing_ok=True))
+
+
+def _retry_while_open(operation: Callable[[], None]) -> None:
+    """Calls `operation`, on Windows for up to `RENAME_TIMEOUT_S`.
+
+    Windows refuses to rename or delete a file while any process has it open, as `lasgd watch` and
+    virus scanners do for a moment.
     """
     attempts = round(RENAME_TIMEOUT_S / RENAME_INTERVAL_S) if host.IS_WINDOWS else 0
     for _ in range(attempts):
         with contextlib.suppress(PermissionError):
-            return os.replace(source, target)
+            return operation()
         time.sleep(RENAME_INTERVAL_S)
-    os.replace(source, target)
+    operation()
 
 
 def sync_folder(path: Path) -> None:
