@@ -2,7 +2,7 @@
 
 A rank sends and receives one message per round. In our implementation, a rank that is ahead sends
 its next message at once, which slows down those for which other ranks are still waiting. If a
-message takes longer than a step, rounds then take about twice as long as necessary. An
+message takes longer than a step, rounds then take much longer than necessary. An
 implementation that schedules its transfers can avoid that, so the comparisons do not charge for it.
 """
 

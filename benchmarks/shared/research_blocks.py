@@ -56,8 +56,9 @@ def paper_fp16(results: Mapping[str, Result]) -> str:
     """States what remains of the headline's speedup if synchronous SGD sends half the bytes."""
     baseline = ("sync_sgd", paper_setups.WITH_FP16)
     return paragraph(
-        "All of these methods send fp32. If synchronous SGD alone sends fp16, at no cost in",
-        f"accuracy, the plain algorithm is {_with_range(results, 'plain_lasgd', baseline)} as fast",
+        "All of these methods send fp32. If synchronous SGD alone sends fp16, and we assume",
+        "that this costs no accuracy,",
+        f"the plain algorithm is {_with_range(results, 'plain_lasgd', baseline)} as fast",
         f"({name_seeds(SEEDS)}).",
     )
 

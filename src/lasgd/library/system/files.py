@@ -19,8 +19,8 @@ if sys.platform == "win32":
 else:
     import fcntl
 
-RENAME_TIMEOUT_S = 5.0
-RENAME_INTERVAL_S = 0.02
+RETRY_TIMEOUT_S = 5.0
+RETRY_INTERVAL_S = 0.02
 
 
 def replace(source: Path, target: Path) -> None:
@@ -34,16 +34,16 @@ def remove(path: Path) -> None:
 
 
 def _retry_while_open(operation: Callable[[], None]) -> None:
-    """Calls `operation`, on Windows for up to `RENAME_TIMEOUT_S`.
+    """Calls `operation`, on Windows for up to `RETRY_TIMEOUT_S`.
 
     Windows refuses to rename or delete a file while any process has it open, as `lasgd watch` and
     virus scanners do for a moment.
     """
-    attempts = round(RENAME_TIMEOUT_S / RENAME_INTERVAL_S) if host.IS_WINDOWS else 0
+    attempts = round(RETRY_TIMEOUT_S / RETRY_INTERVAL_S) if host.IS_WINDOWS else 0
     for _ in range(attempts):
         with contextlib.suppress(PermissionError):
             return operation()
-        time.sleep(RENAME_INTERVAL_S)
+        time.sleep(RETRY_INTERVAL_S)
     operation()
 
 
