@@ -43,7 +43,7 @@ def test_ddp_overlaps_the_all_reduce_of_the_small_model_like_that_of_resnet50(im
 
 
 def test_a_round_of_sgp_takes_one_step_and_one_message_on_a_slow_link(images):
-    steps = 30
+    steps = 100  # competing messages need a while to drive the ranks apart
     epochs = steps * SLOW_LINK.ranks * BATCH_SIZES[SLOW_LINK.ranks] / SAMPLES
     seconds = paper_simulation.duration_s(Setup("sgp", SLOW_LINK, epochs), images)
     message_s = 8 * RESNET50_BYTES / (1e9 * SLOW_LINK.gbit)
