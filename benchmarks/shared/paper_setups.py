@@ -20,7 +20,7 @@ EPOCHS = 4.0
 LENGTHS = (0.25, 0.5, 0.75, 1)
 """A baseline runs for these fractions of the epochs, to show how soon it has a lower accuracy."""
 SEEDS = (0, 1, 2)
-BATCH_SIZES = {1: 32, 8: 32, 32: 16}
+BATCH_SIZES = {1: 32, 8: 32, 32: 12}
 """The batch size of each rank, by the number of ranks."""
 
 METHODS = {
