@@ -9,7 +9,8 @@ speed.
 
 For each task and mix of speeds, GradientMail's settings are tuned one at a time on runs of the full
 length, and three of lasgd's on runs of half the length. Both then run with other seeds, and lasgd
-also for shorter times. Each run is stored when it ends, and is not repeated without --again.
+also for shorter times. Each run is stored when it ends, and is not repeated. Delete the stored
+result after a change to either method, because --again keeps the trials and some shorter runs.
 
 `ddp` is synchronous training on a free link, computed in one process. It shows how much any method
 of averaging could gain over GradientMail.
@@ -31,6 +32,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
+from lasgd.library.core.update_rule import outer_momentum
 from shared import padded_ranks, stored_runs
 from shared.coordinate_search import Settings, search, search_lr
 from shared.development_runs import STEP_S, train_synchronously
@@ -64,8 +66,14 @@ VALUES = {
     "fragments": (4, 8, 16),
     "in_flight": (2, 4),
 }
-LASGD_DEFAULTS = {"fragments": 4, "outer_momentum": 0.65}
-LASGD_VALUES = {"fragments": (1, 4), "outer_momentum": (0.65, 0.85)}
+LASGD_DEFAULTS = {
+    "fragments": outer_momentum.MIN_FRAGMENTS,
+    "outer_momentum": outer_momentum.MAX_OUTER_MOMENTUM_WITH_ADAM,
+}
+LASGD_VALUES = {
+    "fragments": (1, LASGD_DEFAULTS["fragments"]),
+    "outer_momentum": (LASGD_DEFAULTS["outer_momentum"], 0.85),
+}
 """In sparse rounds with Adam, any lower outer momentum has the same effect as the default."""
 
 

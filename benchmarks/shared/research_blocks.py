@@ -106,7 +106,7 @@ def default_headline(results: Mapping[str, Result]) -> str:
         f"With our additions, those eight ranks are **{alone} times** as fast as one machine that",
         f"may use the same optimizer ({name_seeds(SEEDS[:1])}). On emulated links on which an",
         f"all-reduce takes {rival_results.DELAY} steps, `lasgd` is **{extremes}",
-        "times** as fast as a tuned GradientMail, an implementation of Decoupled DiLoCo",
+        "times** as fast as GradientMail, an implementation of Decoupled DiLoCo, if both are tuned",
         f"({name_seeds(results['rival']['card']['seeds'])}).",
     )
 
