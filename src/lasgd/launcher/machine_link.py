@@ -67,18 +67,22 @@ class MachineLink:
         self.report = replace(self.report, reason=reason, version=self.report.version + 1, **fields)
         try:
             self.status = self._request(self.report, DELIVERY_TIMEOUT_S)
+            self.is_reachable = True
         except (OSError, LasgdError) as error:
             self.is_reachable &= isinstance(error, TimeoutError)  # the link may just be slow
 
     def _follow_run(self) -> None:
         while not self._closed.wait(POLL_INTERVAL_S if self.is_reachable else RETRY_INTERVAL_S):
-            known_phase = self.status.phase if self.is_reachable else None
+            previous = self.status
+            known_phase = previous.phase if self.is_reachable else None
             report = replace(self.report, known_phase=known_phase)
             try:
                 self.status = self._request(report, SILENT_TIMEOUT_S)
                 self.is_reachable = True
             except (OSError, LasgdError):
-                self.is_reachable = False
+                # A request that was lost in an outage can time out after a later one was answered.
+                if self.status is previous:
+                    self.is_reachable = False
 
     def _request(self, report: MachineReport, timeout_s: float) -> RunStatus:
         payload = encode(msgspec.to_builtins(report))
