@@ -42,10 +42,11 @@ def test_stats_show_links_and_a_lost_rank_stays_visible(route, monkeypatch):
     def observe():
         try:
             wait_until(lambda: len(runs) == 2 and runs[0].stats().ranks[1].samples, "a round")
+            # The first rounds can take the relay, while the direct connection is being opened.
+            wait_until(lambda: runs[0].stats().ranks[1].route == route, f"the {route} route")
             stats = runs[0].stats()
-            assert [row.route for row in stats.ranks] == [None, route] and stats.ranks[
-                1
-            ].round_trip_s > 0
+            assert [row.route for row in stats.ranks] == [None, route]
+            assert stats.ranks[1].round_trip_s > 0
             assert stats.lost == [] and runs[0].runtime.run_state.membership.changes == []
             has_failed.set()
             wait_until(lambda: runs[0].stats().lost, "the loss of rank 1")
