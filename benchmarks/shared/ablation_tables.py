@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
-from shared.ablation_mechanisms import MECHANISMS
 from shared.markdown import table
 from shared.reporting import Result
 from shared.stored_runs import Runs
@@ -45,8 +44,7 @@ def ablation_rows(results: Mapping[str, Result]) -> Iterator[Sequence[str]]:
     for name, by_case in comparisons(runs).items():
         for index, (case, pairs) in enumerate(by_case.items()):
             nodes = pairs[0][0]["nodes"]
-            label = name if name in MECHANISMS else f"**removed:** {name}"
-            head = ("", "") if index else (label, f"{nodes:,}" if nodes else "-")
+            head = ("", "") if index else (name, f"{nodes:,}" if nodes else "-")
             changes = _change(pairs, "loss"), _change(pairs, "seconds")
             yield *head, case, str(pairs[0][0]["steps"]), str(len(pairs)), *changes
 
