@@ -133,6 +133,15 @@ def test_a_leader_that_is_killed_after_training_fails_both_commands(run):
 
 
 @pytest.mark.slow
+def test_a_machine_that_loses_the_leader_after_training_does_not_blame_its_script(run):
+    first, second = run(HANGS="0 end")
+    wait_until(lambda: "waiting for the leader's script" in second.out, "the notice", 60)
+    first.close()
+    assert second.wait(60) == 1, second.err
+    assert "the connection to the leader, rank 0, was lost" in second.err
+
+
+@pytest.mark.slow
 def test_the_last_machine_to_be_preempted_saves_the_model_of_a_run_without_checkpoints(
     run, tmp_path
 ):

@@ -200,7 +200,7 @@ class RankLauncher:
             # before the end does not show that, because this machine may have been disconnected.
             was_running = link.status.has_ended and leader in link.status.host_ranks
             if not is_reachable and leader is not None and was_running:
-                return leader_failure(leader)
+                return leader_failure(leader, exit_code=None)
             if not is_reachable or time.perf_counter() > deadline_s:
                 break
         print_line("training has finished. The leader's own command reports how its script ends")

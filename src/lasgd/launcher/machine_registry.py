@@ -139,12 +139,17 @@ def _judge_script(machines: Sequence[MachineReport], leader: int) -> str | None:
             continue
         if exit_codes[leader] is None and machine.state == "running":
             return None
-        return "" if exit_codes[leader] == 0 else leader_failure(leader)
+        return "" if exit_codes[leader] == 0 else leader_failure(leader, exit_codes[leader])
     return ""
 
 
-def leader_failure(leader: int) -> str:
-    """Returns the message for a run whose leader has not completed its script."""
+def leader_failure(leader: int, exit_code: int | None) -> str:
+    """Returns the message for a leader whose script has failed, or has no known `exit_code`."""
+    if exit_code is None:
+        return (
+            f"training has finished, but the connection to the leader, rank {leader}, was lost "
+            "while its script was running. Check on its machine whether the model has been saved"
+        )
     return (
         f"training has finished, but the leader, rank {leader}, did not reach the end of its script"
     )
