@@ -10,7 +10,7 @@ speed.
 For each task and mix of speeds, GradientMail's settings are tuned one at a time on runs of the full
 length, and three of lasgd's on runs of half the length. Both then run with other seeds, and lasgd
 also for shorter times. Each run is stored when it ends, and is not repeated. Delete the stored
-result after a change to either method, because --again keeps the trials and some shorter runs.
+result after a change to either method, because --again keeps the trials.
 
 `ddp` is synchronous training on a free link, computed in one process. It shows how much any method
 of averaging could gain over GradientMail.

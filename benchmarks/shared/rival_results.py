@@ -30,9 +30,17 @@ def speedups(runs: Runs, task: str, cluster: str, method: str = "lasgd") -> list
     estimates = []
     for seed in SEEDS:
         rival = runs.get(run_name(task, cluster, "gradientmail", seed))
+        if rival is None:
+            continue
+        target = rival["loss"] or math.inf
         own = [runs.get(run_name(task, cluster, method, seed, each)) for each in DURATIONS]
-        points = [(run["seconds"], run["loss"] or math.inf) for run in own if run]
-        if rival and points:
-            seconds = time_to_reach(rival["loss"] or math.inf, points)
+        points = []
+        for run in filter(None, reversed(own)):
+            loss = run["loss"] or math.inf
+            points.append((run["seconds"], loss))
+            if loss > target:  # rival.py stops here, so a shorter run is of an earlier measurement
+                break
+        if points:
+            seconds = time_to_reach(target, points)
             estimates.append(seconds.divided_by(rival["seconds"]).inverse())
     return estimates
