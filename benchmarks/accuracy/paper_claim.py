@@ -107,9 +107,9 @@ def tuned_as(setup: Setup) -> Setup:
     method = LR_SOURCES.get(setup.method, setup.method)
     cluster = trained_as(replace(setup, method=method)).cluster
     epochs = EPOCHS if setup.epochs > EPOCHS / 2 else setup.epochs
-    if method in paper_setups.GOSSIP and cluster.ranks > HEADLINE.ranks:
-        # Plain LASGD leads on the faster link, which must not be due to a lack of tuning.
-        return Setup(method, Cluster(cluster.ranks, cluster.gbit), epochs)
+    is_lasgd_ahead = cluster.ranks > HEADLINE.ranks and cluster.gbit > HEADLINE.gbit
+    if is_lasgd_ahead and method in paper_setups.GOSSIP:
+        return Setup(method, cluster, epochs)  # the lead must not be due to a lack of tuning
     # To save time, a straggler or a link faster than the headline's gets no tuning of its own.
     return Setup(method, Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit)), epochs)
 
