@@ -3,6 +3,7 @@
 Each package imports only from those above it:
 
     library     `attach`: the algorithms, their communication, checkpoints and records
+    ddp         the replacement for DistributedDataParallel, on the runtime of `attach`
     launcher    `lasgd run`: processes, invitations, unchanged programs, and Ray Train
     emulation   slow links, stragglers and faults, for real and simulated runs
     recipe      `lasgd train`: image classification
@@ -31,6 +32,7 @@ from lasgd.library.common.extras import require, require_torch
 from lasgd.library.common.version import __version__
 
 if TYPE_CHECKING:
+    from lasgd.ddp.wrapper import DistributedDataParallel
     from lasgd.library.api import attach, connect
     from lasgd.library.common.devices import select_device
     from lasgd.library.communication.rendezvous.group import RankGroup
@@ -45,6 +47,7 @@ __all__ = [
     "AveragingConfig",
     "ConfigurationError",
     "DataError",
+    "DistributedDataParallel",
     "DivergenceError",
     "ElasticSampler",
     "InternalError",
@@ -62,6 +65,7 @@ __all__ = [
 _LAZY_MODULES = {
     "Averaging": "library.runtime.averaging",
     "AveragingConfig": "library.config.averaging_config",
+    "DistributedDataParallel": "ddp.wrapper",
     "ElasticSampler": "library.runtime.data.sampler",
     "RankGroup": "library.communication.rendezvous.group",
     "Recorder": "library.recording.recorder",

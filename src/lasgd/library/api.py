@@ -73,8 +73,8 @@ def attach(
     is trained: it may be unfrozen or added to an optimizer at any step. Other buffers are copied
     from one rank at the end of the run. Optimizer state, frozen parameters and tensors named in
     `_ddp_params_and_buffers_to_ignore` stay local. Between two steps, the script may swap, load,
-    mask or clamp the weights. Until the run ends, the global generators of torch, `random` and
-    NumPy are seeded differently on each rank.
+    mask or clamp the weights. Within `batches` and `epochs`, and only there, the global generators
+    of torch, `random` and NumPy are seeded differently on each rank.
 
     Args:
         model: The model, or a list or dict of models, updated in place between optimizer steps. On

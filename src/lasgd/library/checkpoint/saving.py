@@ -152,7 +152,7 @@ class CheckpointSaver(RuntimeComponent):
             position=position,
             budget=state.budget,
             hyperparameters=state.hyperparameters,
-            has_joined=runtime.has_joined,
+            has_joined=runtime.has_joined or state.is_from_late_joiner,
             shapes=state.shapes,
             states=states,
         )

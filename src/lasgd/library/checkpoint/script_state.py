@@ -39,6 +39,8 @@ class ScriptState:
         self._restored: Checkpoint | None = None
         self._has_stepped = False
 
+        self.is_from_late_joiner = False
+        """Whether it was restored from a rank that had missed the first steps of the run."""
         self.budget = (plan.samples, plan.seconds)
         self.hyperparameters = "; ".join(map(_describe, self._param_groups()))
         """Those with which the run began, before it was first resumed."""
@@ -104,6 +106,7 @@ class ScriptState:
         for name in self._optimizers:
             self._restore(checkpoint, name)
         self._restored = checkpoint
+        self.is_from_late_joiner = contents.has_joined
 
     def step_done(self) -> None:
         """Ends the registration at the first step, and warns if it has left out a scheduler."""

@@ -18,7 +18,11 @@ from lasgd.library.run_folder.file_utils import atomic_write
 from lasgd.library.runtime.membership.broadcast import wait_broadcast
 from lasgd.library.system.host_memory import available_bytes
 
-_Offer = tuple[Count, Count]  # the samples and the checksum of a rank's newest checkpoint
+RECENT_SHARE = 0.95
+"""Ranks save at slightly different moments, so this share of the samples is as good as all."""
+
+_Offer = tuple[Count, bool, Count]
+"""The samples of a rank's newest checkpoint, whether it is a late joiner's, and its checksum."""
 _PartSizes = Annotated[list[Count], Meta(max_length=2**20)]
 
 
@@ -35,7 +39,7 @@ def wait_newest(
     weights. Raises ConfigurationError if there is none, and PeerError.
     """
     own, own_problems = read_newest(folder)
-    own_offer = None if own is None else (own.contents.samples, own.checksum)
+    own_offer = own and (own.contents.samples, own.contents.has_joined, own.checksum)
     schema = tuple[_Offer | None, list[str]]
     rows = group.wait_gather("checkpoint", [own_offer, own_problems], timeout_s, schema=schema)
     offers = [offer for offer, _ in rows]
@@ -50,6 +54,9 @@ def wait_newest(
         warn(f"{problems}. The run resumes from another checkpoint")
 
     newest = max(filter(None, offers))
+    # A late joiner's scheduler lacks steps, so a file that is about as new is better.
+    recent = [offer for offer in offers if offer and offer[0] >= RECENT_SHARE * newest[0]]
+    newest = max((offer for offer in recent if not offer[1]), default=newest)
     if own is not None and len(set(offers)) == 1:
         return own
     source_index = offers.index(newest)

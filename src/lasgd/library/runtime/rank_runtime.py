@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.core.run_state.timeouts import (
     POLL_INTERVAL_S,
-    THREAD_TIMEOUT_S,
     NoProgressTimeout,
 )
 from lasgd.library.core.status.rank_counters import IntervalCallback
@@ -29,7 +28,7 @@ from lasgd.library.runtime.mean_model import MeanModelProvider
 from lasgd.library.runtime.optimizer.optimizer_hooks import OptimizerHooks
 from lasgd.library.runtime.run_ending import RunEnding
 from lasgd.library.runtime.run_plan import RunPlan
-from lasgd.library.runtime.seeding import reseed_after_resume, restore_common_seed, seed_per_rank
+from lasgd.library.runtime.seeding import RunSeeds, reseed_after_resume
 from lasgd.library.runtime.usage_checks import UsageChecks
 from lasgd.library.runtime.workers import RankWorkers
 
@@ -92,6 +91,7 @@ class RankRuntime:
             on_idle=self.on_idle,
         )
         self._checks = UsageChecks(plan, context, self.ensure_started)
+        self._seeds = RunSeeds(self.rank)
 
         self.error_at_start: BaseException | None = None
         """The exception that the script was handling when the run started."""
@@ -105,7 +105,6 @@ class RankRuntime:
         # interpreter.
         self._at_exit = functools.partial(_close_at_exit, weakref.ref(self))
         atexit.register(self._at_exit)
-        seed_per_rank(self.rank, self)
 
     # Status
 
@@ -152,11 +151,7 @@ class RankRuntime:
 
     def start(self) -> None:
         """Starts the algorithm, the run's clock and the background threads."""
-        self.lifecycle.move("start")
-        self.workers.steps.start()
-        self.counters.start_clock(time.perf_counter())
-        for component in self.workers.components:
-            component.start()
+        self.workers.start()
         self.error_at_start = sys.exception()
 
     def ensure_started(self) -> None:
@@ -222,7 +217,7 @@ class RankRuntime:
     def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Implements `Averaging.batches`."""
         self._checks.begin_loop()
-        return self._hooks.iterate(self.loop.batches(loader))
+        return self._seeds.iterate(self._hooks.iterate(self.loop.batches(loader)))
 
     def epochs(self, n: int) -> Iterator[int]:
         """Implements `Averaging.epochs`."""
@@ -230,7 +225,7 @@ class RankRuntime:
         # that writes. A joining rank repeats the ends of epochs that the others have completed.
         if not self.has_joined:
             self.workers.write_monitor.undo_initial_writes()
-        return self.loop.epochs(n, self.run_state.budget.samples)
+        return self._seeds.iterate(self.loop.epochs(n, self.run_state.budget.samples))
 
     def step_boundary(self) -> None:
         """Implements `Averaging.step_boundary`."""
@@ -258,24 +253,18 @@ class RankRuntime:
     def _before_step(self) -> None:
         if os.getpid() != self._pid:  # a forked worker inherits the hooks, but not the threads
             return
-        workers = self.workers
         if self.lifecycle.phase is LifecyclePhase.READY:
             self.start()
             self.counters.skip_step_duration()  # its forward and backward passes are over
-        workers.sync.wait_before_step()
-        workers.write_monitor.before_step()
-        workers.steps.gradient_done()
+        self.workers.before_step()
 
     def _after_step(self, skipped: int) -> None:
         """Runs the step boundary. `skipped` is the number of local steps that count no batch."""
         if os.getpid() != self._pid:
             return
-        workers = self.workers
         self.lifecycle.raise_failure()
 
-        # The algorithm applies the pending corrections, and hands over the next fragments.
-        workers.steps.step_done(time.perf_counter(), skipped)
-        workers.write_monitor.step_done()
+        self.workers.after_step(skipped)
         if self.context.shared_data is not None:
             self.context.shared_data.step_done(skipped)
         self.mean.restore_final_average()
@@ -307,7 +296,7 @@ class RankRuntime:
         if self.has_joined and not self.counters.local_steps and self.loop.is_in_past_epoch:
             # The script is about to repeat the end of an epoch, whose writes the model has already.
             self.mean.keep_final_average()
-        restore_common_seed(self)
+        self._seeds.close()
 
     def close(self, reason: str | None = None) -> None:
         """Implements `Averaging.close`."""
@@ -322,17 +311,8 @@ class RankRuntime:
         self._hooks.remove()
         self._checks.close()
         self.loop.close()
-        restore_common_seed(self)
-
-        for component in self.workers.components:
-            component.close()
-        self.lifecycle.move("close")
-        self.workers.steps.close()
-        # Leaving fails a pending collective, so that the communicator can exit and be joined.
-        self.group.leave(reason)
-        self.role.close(reason)
-        for component in self.workers.components:
-            component.wait_closed(THREAD_TIMEOUT_S)
+        self._seeds.close()
+        self.workers.close(reason)
 
 
 def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -60,6 +60,8 @@ class RunPlan(RunArguments):
     """Receives the problems that do not end the run. Any thread may call it."""
     has_other_saver: bool
     """Whether a recorder saves the final model, even if the leader is lost."""
+    node_sizes: Mapping[int, int] | None = None
+    """The number of ranks of each member, if all take the same steps, as in a DDP program."""
 
     @property
     def fragments(self) -> int:

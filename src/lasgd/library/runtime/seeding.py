@@ -1,9 +1,10 @@
-"""Gives each rank different random numbers during a run, even if all ranks set the same seed."""
+"""Gives each rank different random numbers in its training loop, and equal ones outside it."""
 
 from __future__ import annotations
 
 import random
-import weakref
+from collections.abc import Iterator
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -11,42 +12,41 @@ import torch
 BaseSeeds = tuple[int, int, list[int]]
 """Values from the torch, `random` and NumPy generators, from which new seeds are derived."""
 
-_active_runs: weakref.WeakSet[object] = weakref.WeakSet()
-
-_common_seeds: BaseSeeds
-"""The seeds from before the first active run, when the generators were still equal on all ranks."""
+T = TypeVar("T")
 
 
-def seed_per_rank(rank: int, run: object) -> None:
-    """Reseeds torch, `random` and NumPy on every rank except 0.
+class RunSeeds:
+    """Reseeds torch, `random` and NumPy. The seeds depend only on the script's and on the rank.
 
-    Otherwise the usual `torch.manual_seed(0)` would give all ranks the same batches and the same
-    dropout masks. The new seeds depend only on the script's seeds and on the rank.
+    In the loop, the usual `torch.manual_seed(0)` would give all ranks the same batches and dropout
+    masks. Outside it, they must agree on random choices such as a validation split.
     """
-    global _common_seeds
-    seeds = _peek_seeds()
-    if not _active_runs:
-        _common_seeds = seeds
-    _active_runs.add(run)
-    if rank != 0:
-        _seed(seeds, rank)
+
+    def __init__(self, rank: int):
+        self._rank = rank
+        self._initial: BaseSeeds | None = _peek_seeds()  # None once the run has ended
+
+    def iterate(self, loop: Iterator[T]) -> Iterator[T]:
+        """Yields from `loop`, during which this rank has its own random numbers."""
+        outer = _peek_seeds()
+        if self._initial and self._rank != 0:
+            _seed(outer, self._rank)
+        try:
+            yield from loop
+        finally:
+            if self._initial:
+                _seed(outer, 0)
+
+    def close(self) -> None:
+        """Makes the generators equal on all ranks, however many steps each took. Idempotent."""
+        if self._initial:
+            _seed(self._initial, 2**31)  # no rank has this stream
+            self._initial = None
 
 
 def reseed_after_resume(samples: int) -> None:
     """Gives a resumed rank new seeds, so that it does not repeat the dropout masks of its start."""
     _seed(_peek_seeds(), samples)
-
-
-def restore_common_seed(run: object) -> None:
-    """Reseeds the generators identically on all ranks once the last active run has ended.
-
-    Random operations after training, such as a new train/validation split, then agree across ranks.
-    Idempotent.
-    """
-    if run in _active_runs:
-        _active_runs.remove(run)
-        if not _active_runs:
-            _seed(_common_seeds, 0)  # `seed_per_rank` does not use stream 0
 
 
 def _peek_seeds() -> BaseSeeds:

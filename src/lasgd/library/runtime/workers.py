@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
@@ -12,11 +13,12 @@ from torch import Tensor
 from lasgd.library.common.errors import format_count
 from lasgd.library.common.rank_state_file import detail_level
 from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.replica.replica_hooks import ReplicaHooks, TensorTest
+from lasgd.library.core.replica.replica_hooks import NO_HOOKS, ReplicaHooks, TensorTest
 from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.library.core.run_state.timeouts import THREAD_TIMEOUT_S
 from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.status.replica_health import WARM_UP_STEPS
-from lasgd.library.core.tensors.fragment_views import FragmentViews
+from lasgd.library.core.weighting.speed_weighting import SizeWeighting
 from lasgd.library.runtime.data.shared_data import SharedData
 from lasgd.library.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.library.runtime.engine.communicator import Communicator
@@ -35,6 +37,7 @@ from lasgd.library.runtime.membership.trained_parameters import TrainedParameter
 from lasgd.library.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.library.runtime.monitoring.parent_watchdog import ParentWatchdog
 from lasgd.library.runtime.monitoring.stats import TrainingStats, stats
+from lasgd.library.runtime.monitoring.unlike_data import UnlikeDataWarning
 from lasgd.library.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.library.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
 from lasgd.library.runtime.optimizer.optimizer_hooks import clear_state
@@ -62,6 +65,7 @@ class RankWorkers:
         """Everything that is started, finalized and closed with the run, in that order."""
         self.override: HyperparameterOverride | None = None
         self._drift_correction: DriftCorrection | None = None
+        self._on_mean = NO_HOOKS.on_mean
 
         self.context = self._create_context(batch_sizes, tensors_in_use)
         self._replica = self.context.replica
@@ -74,7 +78,7 @@ class RankWorkers:
         if plan.adapts_steps:
             self._create_override()
         self._create_optimizer_probes()
-        if self._has_peers:
+        if self._has_peers and not plan.node_sizes:  # these concern arguments of `attach`
             self._log_hyperparameters()
             self._create_drift_correction()
 
@@ -90,7 +94,7 @@ class RankWorkers:
             on_apply=lambda fragment: self.sync.record_applied(fragment),
             may_merge=lambda pending: self.sync.may_merge(pending),
             tensors_in_use=tensors_in_use,
-            on_mean=self._add_drift,
+            on_mean=lambda views, get_mean: self._on_mean(views, get_mean),
             momentum_limit=self._momentum_limit,
             extra_gain=self._extra_gain,
             lr_scale=lambda: self.sync.local_scaling().lr_scale,
@@ -235,6 +239,9 @@ class RankWorkers:
         if weighting is not None and self._plan.role.is_alone:
             self._drift_correction = DriftCorrection(self.optimizers, self._replica, weighting)
             self.components.append(self._drift_correction)
+            self._on_mean = self._drift_correction.add_drift
+        elif self._plan.weighting is None and self._plan.can_weight:
+            self._on_mean = UnlikeDataWarning(self.context).add
 
     def _log_hyperparameters(self) -> None:
         group = self._plan.group
@@ -259,6 +266,38 @@ class RankWorkers:
         return f"{description}. Pass adapt_steps=False to use your values unchanged"
 
     # Called by the runtime
+
+    def start(self) -> None:
+        """Starts the algorithm, the run's clock and the background threads."""
+        self.context.lifecycle.move("start")
+        self.steps.start()
+        self.context.counters.start_clock(time.perf_counter())
+        for component in self.components:
+            component.start()
+
+    def before_step(self) -> None:
+        """Prepares a local step whose gradient has been computed."""
+        self.sync.wait_before_step()
+        self.write_monitor.before_step()
+        self.steps.gradient_done()
+
+    def after_step(self, skipped: int) -> None:
+        """Runs the step boundary. `skipped` is the number of local steps that count no batch."""
+        # The algorithm applies the pending corrections, and hands over the next fragments.
+        self.steps.step_done(time.perf_counter(), skipped)
+        self.write_monitor.step_done()
+
+    def close(self, reason: str | None = None) -> None:
+        """Disconnects and joins the threads. The errors of other ranks quote `reason`."""
+        for component in self.components:
+            component.close()
+        self.context.lifecycle.move("close")
+        self.steps.close()
+        # Leaving fails a pending collective, so that the communicator can exit and be joined.
+        self._plan.group.leave(reason)
+        self._plan.role.close(reason)
+        for component in self.components:
+            component.wait_closed(THREAD_TIMEOUT_S)
 
     def warn(self, message: str) -> None:
         """Reports a problem that does not end the run. Thread-safe."""
@@ -304,10 +343,6 @@ class RankWorkers:
         for optimizer in self.optimizers:
             clear_state(optimizer)
 
-    def _add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
-        if self._drift_correction is not None:
-            self._drift_correction.add_drift(views, get_mean)
-
     def _momentum_limit(self, parameter: Tensor) -> float:
         if self.override is None:
             return math.inf
@@ -338,6 +373,7 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         weights_by_speed=can_weight and not is_by_shard,
         weights_by_shard=can_weight and is_by_shard,
         has_outer_momentum=plan.algorithm.outer_momentum > 0,
+        speeds=SizeWeighting(plan.node_sizes) if plan.node_sizes else None,
     )
 
 

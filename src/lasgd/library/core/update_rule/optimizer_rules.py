@@ -47,6 +47,9 @@ RULES = {
     "torch.RMSprop": Rule.RMSPROP,
     "torch.Adagrad": Rule.ADAGRAD,
     "bitsandbytes.AdamW8bit": Rule.ADAM,
+    # The same update. Transformers creates the first of these with an argument for 8 bits.
+    "bitsandbytes.AdamW": Rule.ADAM,
+    "bitsandbytes.PagedAdamW8bit": Rule.ADAM,
 }
 """The rule of each class, by its `class_name`, so that no optional package is imported."""
 

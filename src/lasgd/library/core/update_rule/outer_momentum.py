@@ -52,7 +52,8 @@ rows, and gets a factor in between.
 
 Each parameter group has its own beta. Local steps must not be shorter than the user's if the
 parameters have 16 bits, because more of them would round to nothing. Such a group's beta is at most
-1 - n^(-3/8), or 0 with SGD.
+1 - n^(-3/8), or 0 with SGD. Adam with a beta1 of 0.5 or less, as in a GAN, keeps all of its
+momentum local and has a beta of 0.
 """
 
 from __future__ import annotations
@@ -187,6 +188,9 @@ def max_outer_momentum(group: Hyperparameters, rule: Rule, ranks: float) -> floa
     if rule.is_normalized:
         momentum = group["betas"][0] if rule is Rule.ADAM else group["momentum"]
         outer_momentum = min(momentum, MAX_OUTER_MOMENTUM_WITH_ADAM)
+        if momentum <= MAX_LOCAL_MOMENTUM:
+            # Adversarial training chooses so little momentum because it cannot bear more delay.
+            return 0.0
         if is_low_precision:
             return min(outer_momentum, round(1 - ranks**-ADAM_LR_EXPONENT, 9))
         return outer_momentum

@@ -170,3 +170,11 @@ class SpeedWeighting:
         """Loads this part's entries of a `RunStateDict`."""
         self._recent.load_state_dict(state["recent_steps"])
         self._counted_speeds = dict(state["speeds"])
+
+
+class SizeWeighting(SpeedWeighting):
+    """Weights members that take the same steps by their numbers of ranks, as DDP does."""
+
+    def __init__(self, sizes: Mapping[int, int]):
+        super().__init__(is_enabled=False)
+        self._weights = {rank: size / max(sizes.values()) for rank, size in sizes.items()}

@@ -14,7 +14,6 @@ from torch import nn
 from lasgd.library.common.errors import ConfigurationError, PeerError
 from lasgd.library.common.protocol import Rank, decode_all, encode
 from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.torchrun import wait_peers
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
@@ -35,11 +34,13 @@ class MultiGpuNode:
     All of them call its `wait_...` methods in the same order.
     """
 
-    def __init__(self, module: nn.Module, process_group: dist.ProcessGroup, timeout_s: float):
-        """Connects the ranks of the node. Collective over torch's default process group."""
+    def __init__(
+        self, module: nn.Module, process_group: dist.ProcessGroup, world: Peers, timeout_s: float
+    ):
+        """Connects the ranks of the node. Collective over `world`, of which it takes ownership."""
         self.module = module
         """The model without its DDP wrapper."""
-        self._world = wait_peers(timeout_s)
+        self._world = world
         self.nodes = _wait_nodes(self._world, process_group, timeout_s)
         self.ranks = next(ranks for ranks in self.nodes if dist.get_rank() in ranks)
         self.local_rank = self.ranks.index(dist.get_rank())

@@ -10,7 +10,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.rendezvous.torchrun import is_single_host
+from lasgd.library.communication.rendezvous.torchrun import is_single_host, wait_peers
+from lasgd.library.communication.transport.peers import Peers
 from lasgd.library.config.averaging_config import AveragingConfig
 from lasgd.library.core.tensors.dtensors import is_dtensor
 from lasgd.library.runtime.nodes.multi_gpu_node import MultiGpuNode
@@ -34,7 +35,20 @@ def wait_role(model: nn.Module, config: AveragingConfig) -> Role:
     if wrapping is None or not _is_node(wrapping, config):
         return Role(model)
     module, process_group, is_sharded, _ = wrapping
-    node = MultiGpuNode(module, process_group, config.start_timeout_s)
+    world = wait_peers(config.start_timeout_s)
+    return wait_node_role(model, module, process_group, world, config, is_sharded)
+
+
+def wait_node_role(
+    model: nn.Module,
+    module: nn.Module,
+    process_group: dist.ProcessGroup,
+    world: Peers,
+    config: AveragingConfig,
+    is_sharded: bool = False,
+) -> Role:
+    """Returns the role of a rank in the node of `process_group`. Collective over `world`."""
+    node = MultiGpuNode(module, process_group, world, config.start_timeout_s)
     weights = NodeWeights(module, process_group, is_sharded)
     if node.local_rank == 0:
         return NodeLeader(model, node, config, weights)

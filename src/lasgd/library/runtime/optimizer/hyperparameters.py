@@ -225,7 +225,8 @@ class HyperparameterOverride(RuntimeComponent):
             # Lightning runs the user's whole training step in the closure.
             self._restore(optimizer)
             loss = closure()
-            self._override(optimizer)
+            if self._handles:  # otherwise the closure has closed this, and no hook would restore
+                self._override(optimizer)
             return loss
 
         self._override(optimizer)

@@ -52,13 +52,15 @@ class OptimizerHooks:
         after: Callable[[int], None],
         averages_gradients: bool,
         writes: WriteObserver,
+        expects_backward: Callable[[], bool] = lambda: False,
     ):
         """Registers the hooks.
 
         With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError.
 
         `writes` is called wherever the script runs within a local step: between two optimizers, and
-        in a closure.
+        in a closure. If the script `expects_backward` when the last of several optimizers has
+        stepped, that one counts as the first of its iteration, once per local step.
         """
         check_optimizers(optimizers)
         self._optimizers = optimizers
@@ -66,6 +68,8 @@ class OptimizerHooks:
         self._after = after
         self._averages_gradients = averages_gradients
         self._writes = writes
+        self._expects_backward = expects_backward
+        self._may_realign = True
         self.is_in_use: Callable[[Tensor], bool] | None = None
         """While a local step ends without all optimizers, tells whether a backward pass may still
         need a tensor."""
@@ -138,6 +142,7 @@ class OptimizerHooks:
                 self.is_in_use = in_use_test([updating])
         is_repeated = self._is_marked and self._steps_since_mark > 0
         self._in_step = False
+        self._may_realign = True
         self._stepped = set()
         self._steps_since_mark += 1
         if not is_repeated:  # a repeated step counts as skipped anyway
@@ -194,6 +199,11 @@ class OptimizerHooks:
         # A GradScaler sets this attribute during the step of a fused optimizer.
         self._found_inf.append(getattr(optimizer, "found_inf", None))
         self._stepped.add(optimizer)
+        is_complete = len(self._stepped) == len(self._optimizers)
+        if is_complete and self._may_realign and self._expects_backward():
+            # A GAN's critic steps between the generator's forward and backward passes.
+            self._may_realign = False
+            self._stepped = {optimizer}
         if len(self._stepped) == len(self._optimizers):
             self.end_step()
         else:

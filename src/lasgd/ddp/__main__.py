@@ -1,0 +1,58 @@
+"""Runs a DistributedDataParallel program with lasgd's class in the place of PyTorch's.
+
+usage: torchrun ... -m lasgd.ddp SCRIPT [ARGUMENTS]
+       torchrun ... -m lasgd.ddp -m MODULE [ARGUMENTS]
+
+LASGD_DDP=exact or LASGD_DDP=averaging forces the choice that lasgd otherwise makes by measuring.
+LASGD_DDP_TIMEOUT_S is the time after which a rank that does not respond ends the run (default 60).
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import sys
+from pathlib import Path
+
+from lasgd.ddp.messages import report
+from lasgd.ddp.patching import replace_class
+from lasgd.library.common.errors import LasgdError
+
+
+def main() -> None:
+    """Runs the program. Its exceptions and its exit code pass through."""
+    replace_class()
+    # Lightning and torch.multiprocessing start further ranks as child processes.
+    folders = [str(Path(__file__).with_name("bootstrap")), os.environ.get("PYTHONPATH")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
+    try:
+        _run(sys.argv[1:])
+        if registration := sys.modules.get("lasgd.ddp.registration"):
+            registration.wait_ended()
+        elif os.environ.get("RANK") == "0":
+            report("nothing was averaged, because this process has not used DDP over all ranks")
+    except LasgdError as error:
+        sys.exit(f"lasgd: {error}")
+
+
+def _run(arguments: list[str]) -> None:
+    match arguments:
+        case [] | ["-m"]:
+            sys.exit(__doc__)
+        case ["-h" | "--help", *_]:
+            print(__doc__)
+        case [option, *rest] if option.startswith("--local") and rest:
+            _run([*rest, option])  # torch.distributed.launch puts --local-rank=N first
+        case ["-m", module, *_]:
+            sys.argv = arguments[1:]
+            runpy.run_module(module, run_name="__main__", alter_sys=True)
+        case [script, *_]:
+            if not Path(script).exists():
+                sys.exit(f"lasgd: the script {script} does not exist. For a module, use -m MODULE")
+            sys.argv = arguments
+            sys.path[0] = str(Path(script).resolve().parent)
+            runpy.run_path(str(Path(script).absolute()), run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,270 @@
+"""Switches all ranks between exact DDP and averaging, at the same pass.
+
+    measuring ──the link is slow──> averaging ──an assumption fails──> exact
+        └──────────the link is fast, or the program is unsuitable────────^
+
+Steps are exact while measuring. A new wrapper or a new optimizer begins a new measurement. A
+process has one coordinator for all its wrappers, because they share the link.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from lasgd.ddp import optimizers
+from lasgd.ddp.cluster import Cluster
+from lasgd.ddp.engine import Engine, find_unsupported
+from lasgd.ddp.lockstep import Lockstep, Status
+from lasgd.ddp.messages import format_duration, report
+from lasgd.ddp.reduction import Reduction
+from lasgd.ddp.timing import MAX_PASSES, Measurement, Summary
+from lasgd.library.runtime.membership.broadcast import digest
+
+LEAD = 6
+"""The number of passes by which a rank may be ahead of the slowest one."""
+END_WAIT_S = 2.0
+"""A rank that has ended waits for another one as long as that makes a pass this often."""
+
+UNLIKE_DATA = (
+    "the ranks have unlike data: their gradients keep differing in the same direction. Shuffle "
+    "the data across the ranks to average"
+)
+_NEW_OPTIMIZER = "a new optimizer"
+
+
+class Coordinator:
+    """Owns the connections, the engine and the choice. Only the training thread calls it."""
+
+    def __init__(self, cluster: Cluster, timeout_s: float):
+        self.cluster = cluster
+        self.watches_passes = True
+        """False once the run is exact and has never been averaged, so that it costs nothing."""
+        self.has_scaler = False
+        """Whether the program has a GradScaler on any rank."""
+        self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s)
+        self._summary = Summary()
+        self._mode = "auto"
+        self._reductions: list[Reduction] = []  # of the current training
+        self._measurement: Measurement | None = None
+        self._engine: Engine | None = None
+        self._optimizers: list[Optimizer] = []  # that are or were averaged
+        self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()
+        self._has_new_optimizer = False
+        self._said = ""
+        self._step_hook = register_optimizer_step_post_hook(torch.compiler.disable(self._on_step))
+
+    # Wrappers
+
+    def wait_reached(self, event: Any, timeout_s: float | None = None) -> None:
+        """Waits until all nodes create a wrapper or end. Raises PeerError if one does not."""
+        self._lockstep.send(Status(event))
+        try:
+            self._lockstep.wait_compared(0, timeout_s)
+        finally:
+            self._stop_engine()
+
+    def add(self, wrapper: Any, mode: str) -> Reduction:
+        """Adds a wrapper to the training that is about to begin."""
+        if self._measurement is None or self._measurement.passes:
+            self._reductions = []
+            self._optimizers = []
+            self._mode = mode
+            self._measure()
+        if mode == "exact":
+            self._mode = mode
+        reduction = Reduction(wrapper, self)
+        self._reductions.append(reduction)
+        weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
+        return reduction
+
+    def _remove(self, reference: weakref.ref[Reduction]) -> None:
+        """Releases the memory of a wrapper that has been deleted."""
+        if reduction := reference():
+            reduction.remove_hooks()
+            self._reductions = [each for each in self._reductions if each is not reduction]
+        # The garbage collector may also call this on one of the threads that would be joined.
+        if not self._reductions and not threading.current_thread().name.startswith("lasgd"):
+            self._stop_engine()
+            self._optimizers = []
+
+    def allow_uneven_inputs(self) -> None:
+        """Makes the run exact, and stops comparing the passes of the ranks."""
+        self._use_exact("the program uses join() for uneven inputs")
+        self.watches_passes = False
+
+    # Passes and steps
+
+    def begin_forward(self, reduced_bytes: int) -> None:
+        """Counts a forward pass that records gradients, of which DDP would reduce so many bytes."""
+        self._summary.add_forward(reduced_bytes and self.cluster.cost.duration_s(reduced_bytes))
+        if self._measurement:
+            self._measurement.start_clock()
+
+    def wait_pass(self, reduction: Reduction) -> None:
+        """Checks the ranks, and makes any switch. Collective, within LEAD. Raises PeerError."""
+        if not self.watches_passes:
+            return
+        self._lockstep.send(self._status())
+        statuses = self._lockstep.wait_compared(LEAD)
+        self._summary.add_statuses(statuses)
+        if self._engine:
+            self._check(self._engine, statuses)
+        if reduction not in self._reductions:  # it is trained along with a newer wrapper
+            self._reductions.append(reduction)
+            self._measure()
+        if self._measurement:
+            self._wait_chosen(self._measurement, reduction)
+
+    def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._summary.add_step(self._engine is not None)
+        if self._engine and optimizer not in self._stepped and optimizer not in self._optimizers:
+            self._has_new_optimizer |= bool(optimizers.optimizers_of(self._parameters, [optimizer]))
+        self._stepped[optimizer] = self._stepped.get(optimizer, 0) + 1
+
+    @property
+    def _parameters(self) -> list[Tensor]:
+        return [parameter for each in self._reductions for parameter in each.parameters]
+
+    def _status(self) -> Status:
+        lr = optimizers.total_lr(self._optimizers)
+        if not self._engine:
+            return Status("pass", lr=lr)
+        problem = _NEW_OPTIMIZER if self._has_new_optimizer else self._engine.problem
+        steps = sum(self._stepped.get(optimizer, 0) for optimizer in self._optimizers)
+        return Status("pass", problem, lr, steps, self._engine.sampler.pop())
+
+    def _check(self, engine: Engine, statuses: Mapping[int, Status]) -> None:
+        """Ends the averaging if one of its assumptions has failed."""
+        problem = max((status.problem for status in statuses.values()), default="")
+        if problem == _NEW_OPTIMIZER:
+            self._measure()
+        elif problem:
+            self._use_exact(problem)
+        elif len({status.steps for status in statuses.values()}) > 1:
+            self._use_exact(
+                "some ranks have skipped an optimizer step. All-reduce the condition to average"
+            )
+        elif engine.comparison.has_unlike_data(statuses):
+            if self._mode == "averaging":
+                self._say(f"the result may be worse than DDP's, because {UNLIKE_DATA}")
+            else:
+                self._use_exact(UNLIKE_DATA)
+
+    # Switching
+
+    def _measure(self) -> None:
+        self._stop_engine()
+        self._measurement = Measurement(self.cluster.cost)
+        self.watches_passes = True
+        self._stepped.clear()
+
+    def _wait_chosen(self, measurement: Measurement, reduction: Reduction) -> None:
+        is_due = measurement.add_pass(reduction.gradient_bytes, reduction.parameters[0].is_cpu)
+        is_final = measurement.passes >= MAX_PASSES
+        duration = format_duration(self.cluster.cost.duration_s(reduction.gradient_bytes))
+        reason = f"an all-reduce of {reduction.gradient_bytes / 1e6:,.1f} MB takes about {duration}"
+        if self._mode == "averaging":
+            self._wait_started('the mode is "averaging"', is_final)
+        elif self._mode == "exact" or self.cluster.is_one_machine:
+            is_forced = self._mode == "exact"
+            reason = 'the mode is "exact"' if is_forced else "all ranks are on one machine"
+            self._say(f"using exact DDP, because {reason}")
+            if is_final:
+                self._wait_settled(reduction, reason)
+        elif is_due:
+            vote = measurement.favors_averaging()
+            if all(self.cluster.wait_gathered("the choice", vote, bool)):
+                self._wait_started(f"{reason}, which would dominate a step", is_final)
+            elif is_final:
+                self._wait_settled(reduction, f"{reason}, so averaging would save little")
+
+    def _wait_settled(self, reduction: Reduction, reason: str) -> None:
+        """Ends a measurement that has not chosen averaging."""
+        self._use_exact(reason)
+        # Exact DDP would keep ranks apart that have resumed from their own replicas.
+        # A communication hook may keep them apart on purpose.
+        own = "" if reduction.find_obstacle() else "".join(map(digest, reduction.parameters))
+        if len(set(self.cluster.wait_gathered("the replicas", own, str))) > 1:
+            self._say("the weights of the ranks differ, so they continue from their mean")
+            optimizers.wait_equalized(self._parameters, self._stepped)
+
+    def _wait_started(self, reason: str, is_final: bool) -> None:
+        """Begins to average, unless the program is unsuitable on some rank."""
+        self._lockstep.wait_compared(0)  # the earlier statuses do not concern the new engine
+        candidates, has_scaler = optimizers.find_instances()
+        found = optimizers.optimizers_of(self._parameters, candidates | set(self._stepped))
+        # A wrapper without an optimizer, such as a teacher, stays as it is.
+        trained = [
+            each for each in self._reductions if optimizers.optimizers_of(each.parameters, found)
+        ] or self._reductions
+        parameters = [parameter for each in trained for parameter in each.parameters]
+        obstacle = max(reduction.find_obstacle() for reduction in trained)
+        if self._mode != "averaging":
+            obstacle = obstacle or optimizers.find_unmeasured(found)
+        if optimizers.find_mismatch(parameters, found):  # some may be left from earlier trainings
+            found = optimizers.optimizers_of(parameters, self._stepped)
+        mismatch = optimizers.find_mismatch(parameters, found)
+        obstacle = obstacle or find_unsupported(trained, found)
+
+        own = (obstacle, mismatch, has_scaler)
+        rows = self.cluster.wait_gathered("the program", own, tuple[str, str, bool])
+        obstacle, mismatch, self.has_scaler = map(max, zip(*rows, strict=True))
+        if obstacle or (mismatch and is_final):
+            self._use_exact(obstacle or mismatch)
+        elif not mismatch:  # otherwise the next steps may show which optimizers are in use
+            self._wait_averaging(trained, found)
+            self._say(f"averaging in the background, because {reason}")
+
+    def _wait_averaging(self, trained: list[Reduction], found: list[Optimizer]) -> None:
+        for reduction in trained:
+            reduction.node_group = self.cluster.node_group
+        self._engine = Engine(self.cluster, trained, found)
+        self._optimizers = found
+        self._measurement = None
+        self._has_new_optimizer = False
+        self._stepped.clear()
+
+    def _use_exact(self, reason: str) -> None:
+        if self._engine:
+            self._say(f"continuing as exact DDP from the mean of the replicas, because {reason}")
+        else:
+            self._say(f"using exact DDP, because {reason}")
+        self._stop_engine()
+        self._measurement = None
+        # Ranks that were averaged may still act on what they have seen then.
+        self.watches_passes = self._summary.averaged_steps > 0
+
+    def wait_equalized(self, reduction: Reduction) -> None:
+        """Makes the replicas equal again, so that exact DDP keeps them so. Collective."""
+        optimizers.wait_equalized(reduction.parameters, [*self._optimizers, *self._stepped])
+
+    def _stop_engine(self) -> None:
+        engine, self._engine = self._engine, None
+        if engine:
+            engine.close()
+        for reduction in self._reductions:
+            reduction.node_group = None
+
+    def _say(self, message: str) -> None:
+        if self.cluster.is_first_on_machine and message != self._said:
+            self._said = message
+            report(message)
+
+    def wait_closed(self) -> None:
+        """Ends the run, and prints its last line. Raises PeerError."""
+        self._step_hook.remove()
+        self.watches_passes = False
+        try:
+            self.wait_reached("end", END_WAIT_S)
+        finally:
+            self._lockstep.close()
+        if self._summary.steps:
+            self._say(self._summary.describe(self.cluster.nodes))

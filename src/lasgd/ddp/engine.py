@@ -1,0 +1,174 @@
+"""Runs the workers of `attach` for the wrappers of a DDP program: a fixed group, and no budget."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from lasgd.ddp.cluster import Cluster
+from lasgd.ddp.messages import report
+from lasgd.ddp.reduction import Reduction
+from lasgd.ddp.unlike_data import GradientComparison, GradientSampler
+from lasgd.library.algorithms import registry
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.communication.network.sockets import parse_address
+from lasgd.library.communication.rendezvous.group import RankGroup
+from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.library.communication.transport.peers import Peers
+from lasgd.library.communication.transport.zmq_transport import ZmqTransport
+from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.library.core.run_state.run_budget import UNLIMITED_SAMPLES
+from lasgd.library.core.tensors.flat_layout import FlatLayout
+from lasgd.library.planning import wait_plan
+from lasgd.library.run_files import RunFiles
+from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.library.runtime.nodes.role import Role
+from lasgd.library.runtime.nodes.role_selection import wait_node_role
+from lasgd.library.runtime.optimizer.optimizer_hooks import (
+    OptimizerHooks,
+    check_optimizers,
+)
+from lasgd.library.runtime.run_plan import RunArguments, RunPlan
+from lasgd.library.runtime.workers import RankWorkers
+from lasgd.library.system.pacing import limit_sending_rate
+
+LINK_SHARE = 0.85
+"""Rounds use this share of the link, so that no queue delays the program's own collectives."""
+IDLE_S = 10.0
+IDLE_STEPS = 4
+"""Rounds pause when there was no step for this long, and for the time of this many steps."""
+
+
+class Engine:
+    """Averages the models of `reductions` in the background, at the steps of `optimizers`.
+
+    The optimizers never raise its failures, because all ranks must react at the same pass.
+    """
+
+    def __init__(
+        self, cluster: Cluster, reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]
+    ):
+        """Connects, and gives all ranks the weights of rank 0. Collective."""
+        model = _combine(reductions)
+        slots = FlatLayout(model).slots
+        cluster.wait_broadcast([slot.tensor() for slot in slots], "the weights")
+        peers = cluster.wait_new_peers()
+        plan = _wait_plan(cluster, peers, model, optimizers)
+        if not cluster.is_fast:
+            # A ring all-reduce sends every byte almost twice.
+            link_bytes_per_s = cluster.cost.bytes_per_s * 2 * (1 - 1 / peers.world_size)
+            addresses = [parse_address(contact.address) for contact in peers.contacts]
+            limit_sending_rate(addresses, LINK_SHARE * link_bytes_per_s / (len(cluster.nodes) - 1))
+
+        self.sampler = GradientSampler([each for each in model.parameters() if each.requires_grad])
+        self.comparison = GradientComparison(cluster.leaders)
+        batch_sizes = dict.fromkeys(cluster.leaders, plan.batch_size)
+        self._workers = workers = RankWorkers(plan, batch_sizes, lambda: self._hooks.is_in_use)
+        self._hooks = OptimizerHooks(
+            optimizers,
+            self._before_step,
+            self._after_step,
+            False,
+            workers.write_monitor,
+            lambda: any(each.expects_pass for each in reductions),
+        )
+        self._context = workers.context
+        self._stepped = threading.Condition()
+        self._stepped_s = time.perf_counter()
+        self._context.interval_callbacks.append(self._wait_while_idle)
+        workers.sync.wait_synchronized()
+
+    @property
+    def problem(self) -> str:
+        """Why the rounds have ended, or "" while they continue."""
+        if self._context.lifecycle.failure or self._context.run_state.end:
+            return f"averaging has stopped ({self._context.lifecycle.failure or 'on request'})"
+        return ""
+
+    def close(self) -> None:
+        """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
+        self._hooks.remove()
+        self._resume_rounds(float("inf"))
+        self._workers.close()
+        # A GPU may still be merging from the buffers that are about to be freed.
+        self._context.replica.fences.wait_training_access()
+
+    def _before_step(self) -> None:
+        if self._context.lifecycle.phase is LifecyclePhase.READY:
+            # If averaging began in the closure of a step, that step has run without hooks.
+            self._workers.write_monitor.accept()
+            self._workers.start()
+            self._context.counters.skip_step_duration()
+        self._workers.before_step()
+
+    def _after_step(self, skipped: int) -> None:
+        self._workers.after_step(skipped)
+        self.sampler.add()
+        self._resume_rounds(time.perf_counter())
+
+    def _resume_rounds(self, now_s: float) -> None:
+        with self._stepped:
+            self._stepped_s = now_s
+            self._stepped.notify()
+
+    def _wait_while_idle(self, kind: str, begin_s: float, end_s: float) -> None:
+        """Holds the communicator after a round while the program evaluates, or has finished."""
+        if kind == "round":
+            idle_s = max(IDLE_S, IDLE_STEPS * self._context.counters.step_s)
+            with self._stepped:
+                self._stepped.wait_for(lambda: end_s - self._stepped_s < idle_s)
+
+
+def _combine(reductions: Sequence[Reduction]) -> nn.Module:
+    """Returns one module for the wrappers."""
+    model: Any = nn.ModuleList(reduction.module for reduction in reductions)
+    local = []
+    for index, reduction in enumerate(reductions):
+        for prefix, module in reduction.module.named_modules(prefix=str(index)):
+            # Running statistics must fit the replica that a rank evaluates and saves.
+            if hasattr(module, "track_running_stats") or not reduction.shares_buffers:
+                local += [name for name, _ in module.named_buffers(prefix, recurse=False)]
+    model._ddp_params_and_buffers_to_ignore = local
+    return model
+
+
+def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> str:
+    """Returns why an engine would refuse these arguments, or ""."""
+    try:
+        check_optimizers(optimizers)
+        FlatLayout(_combine(reductions))
+    except ConfigurationError as error:
+        return str(error)
+    return ""
+
+
+def _wait_plan(
+    cluster: Cluster, peers: Peers, model: nn.Module, optimizers: Sequence[Optimizer]
+) -> RunPlan:
+    uses_gloo = cluster.is_fast and len({contact.gloo_build for contact in peers.contacts}) == 1
+    connect = GlooTransport if uses_gloo else lambda peers, _: ZmqTransport(peers)
+    # A rank may pause for any time, as under DDP. The watchdog notices one that is lost.
+    config = AveragingConfig(transport=connect, lighthouse=None, start_timeout_s=MAX_TIMEOUT_S)
+    role = Role(model)
+    if len(cluster.nodes) < peers.world_size:
+        role = wait_node_role(model, model, cluster.node_group, peers, config)
+    group = role.wait_group(config, lambda: RankGroup.from_transport(connect(peers, MAX_TIMEOUT_S)))
+    arguments = RunArguments(
+        optimizers=optimizers,
+        samples=UNLIMITED_SAMPLES,
+        seconds=None,
+        batch_size=1,
+        algorithm=registry.find("lasgd"),
+        adapt_steps=True,
+        weighting=None,
+        timeout_s=MAX_TIMEOUT_S,
+        config=config,
+    )
+    plan = wait_plan(arguments, role, group, RunFiles(()))
+    return replace(plan, warn=report, node_sizes={node[0]: len(node) for node in cluster.nodes})

@@ -1,0 +1,102 @@
+"""What the ranks exchange through the program's own process group, in a wrapper's constructor."""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.common.protocol import PROTOCOL_VERSION, Amount, decode_all, encode
+from lasgd.library.common.version import __version__
+
+MESSAGE_BYTES = 256
+MIN_PROBE_BYTES = 2**12
+MAX_PROBE_BYTES = 2**24
+MIN_PROBE_S = 0.15
+PROBE_LATENCIES = 5
+"""An all-reduce measures the bandwidth if it takes this long, and this many times the latency."""
+
+
+class AllReduceCost(NamedTuple):
+    """The duration of an empty all-reduce, and the bytes that a large one reduces per second."""
+
+    latency_s: float
+    bytes_per_s: float
+
+    def duration_s(self, n_bytes: int) -> float:
+        """Returns the expected duration of an all-reduce of `n_bytes`."""
+        return self.latency_s + n_bytes / self.bytes_per_s
+
+
+class Handshake:
+    """Collectives on a wrapper's process group, with that group's timeout."""
+
+    def __init__(self, wrapper: Any):
+        self._group = wrapper.process_group
+        self._device = "cpu" if dist.get_backend(self._group) == "gloo" else wrapper.device
+
+    def wait_compared(self, mode: str, tensors: Sequence[Tensor]) -> None:
+        """Raises ConfigurationError unless all ranks have the same lasgd, mode and model."""
+        # PyTorch's class begins by gathering its number of parameters. This collective matches
+        # that one, so a rank without lasgd raises an error too, and does not hang.
+        counts = self._wait_all_gather(torch.tensor([-1]))
+        for rank, count in enumerate(counts):
+            if count >= 0:
+                raise ConfigurationError(
+                    f"rank {rank} uses PyTorch's DistributedDataParallel. Use lasgd's class or "
+                    "`-m lasgd.ddp` on all ranks"
+                )
+        shapes = [(tensor.shape, tensor.dtype, tensor.requires_grad) for tensor in tensors]
+        elements = sum(tensor.numel() for tensor in tensors)
+        own = {
+            "version of lasgd": f"{__version__} (protocol {PROTOCOL_VERSION})",
+            "mode (LASGD_DDP)": mode,
+            "model": f"{elements:,} elements (shape checksum {zlib.crc32(str(shapes).encode()):x})",
+        }
+        rows = self.wait_gathered(own, dict[str, str])
+        for name, expected in rows[0].items():
+            for rank, row in enumerate(rows):
+                if row.get(name) != expected:
+                    raise ConfigurationError(
+                        f"the ranks disagree on the {name}: rank 0 has {expected}, and rank {rank} "
+                        f"has {row.get(name)}. Use the same on all ranks"
+                    )
+
+    def wait_gathered(self, value: Any, schema: Any) -> list[Any]:
+        """Returns every rank's `value`, whose JSON has at most MESSAGE_BYTES."""
+        message = bytearray(encode(value).ljust(MESSAGE_BYTES))
+        rows = self._wait_all_gather(torch.frombuffer(message, dtype=torch.uint8))
+        payloads = [bytes(row.tolist()) for row in rows]
+        return decode_all(payloads, range(len(rows)), "its handshake", schema=schema)
+
+    def wait_cost(self) -> AllReduceCost:
+        """Times all-reduces of growing size, for about a second. All ranks get the same result."""
+        latency_s = min(self._wait_timed(4), self._wait_timed(4))
+        long_s = max(MIN_PROBE_S, PROBE_LATENCIES * latency_s)
+        n_bytes = MIN_PROBE_BYTES
+        while True:
+            duration_s = self._wait_timed(n_bytes)
+            if duration_s > long_s:  # a busy machine must not look like a slow link
+                duration_s = min(duration_s, self._wait_timed(n_bytes))
+            if duration_s > long_s or n_bytes >= MAX_PROBE_BYTES:
+                return AllReduceCost(latency_s, n_bytes / duration_s)
+            n_bytes *= 2
+
+    def _wait_timed(self, n_bytes: int) -> float:
+        values = torch.zeros(n_bytes // 4, dtype=torch.float32, device=self._device)
+        begin_s = time.perf_counter()
+        dist.all_reduce(values, group=self._group)
+        values[0].item()  # waits for a GPU
+        return max(self.wait_gathered(time.perf_counter() - begin_s, Amount))
+
+    def _wait_all_gather(self, own: Tensor) -> list[Tensor]:
+        own = own.to(self._device)
+        rows = [torch.empty_like(own) for _ in range(self._group.size())]
+        dist.all_gather(rows, own, self._group)
+        return rows

@@ -1,0 +1,82 @@
+"""Finds the optimizers of a program, which a DDP wrapper is never given."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Iterable, Sequence
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
+from lasgd.library.runtime.optimizer.optimizer_hooks import clear_state, optimizer_parameters
+
+
+def find_instances() -> tuple[set[Optimizer], bool]:
+    """Returns all optimizers of this process, and whether it has an enabled GradScaler.
+
+    Waiting for their first step instead would cost an all-reduce, which may take minutes.
+    """
+    optimizers = set()
+    has_scaler = False
+    for instance in gc.get_objects():
+        kind = type(instance)  # `isinstance` would wake lazy proxies
+        # The wrappers of trainers forward `param_groups` to the real optimizer.
+        if issubclass(kind, Optimizer) and "param_groups" in vars(instance):
+            optimizers.add(instance)
+        elif issubclass(kind, torch.GradScaler):
+            has_scaler |= instance.is_enabled()
+    return optimizers, has_scaler
+
+
+def optimizers_of(parameters: Sequence[Tensor], candidates: Iterable[Optimizer]) -> list[Optimizer]:
+    """Returns those that update any of the `parameters`, in an order that is equal on all ranks."""
+    indices = {parameter: index for index, parameter in enumerate(parameters)}
+    found = {}
+    for optimizer in candidates:
+        if own := [indices[each] for each in optimizer_parameters([optimizer]) if each in indices]:
+            found[optimizer] = own
+    return sorted(found, key=found.__getitem__)
+
+
+def find_unmeasured(optimizers: Iterable[Optimizer]) -> str:
+    """Describes an optimizer with which averaging may not reach DDP's quality, or returns ""."""
+    for optimizer in optimizers:
+        if rule_of(optimizer) is Rule.UNCHANGED:
+            return f"lasgd has no measured rule for the optimizer {type(optimizer).__name__}"
+    return ""
+
+
+def find_mismatch(parameters: Sequence[Tensor], optimizers: Collection[Optimizer]) -> str:
+    """Returns "" if each trainable parameter has one optimizer, and otherwise the difference."""
+    trainable = {parameter for parameter in parameters if parameter.requires_grad}
+    optimized = [each for each in optimizer_parameters(optimizers) if each.requires_grad]
+    if trainable - set(optimized):
+        return "some parameters require gradients but have no optimizer (freeze them to average)"
+    if set(optimized) - trainable:
+        return "an optimizer also updates parameters that DDP does not synchronize"
+    if len(optimized) > len(trainable):
+        return "several optimizers update the same parameters"
+    return ""
+
+
+def total_lr(optimizers: Iterable[Optimizer]) -> float:
+    """Returns the sum of the learning rates, except those that would synchronize a GPU."""
+    rates = [group.get("lr") for each in optimizers for group in each.param_groups]
+    return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
+
+
+def wait_equalized(parameters: Sequence[Tensor], optimizers: Iterable[Optimizer]) -> None:
+    """Gives `parameters` their mean over all ranks, and clears their optimizer state. Collective.
+
+    That state describes the gradients of one rank. Adam would take too short steps with it.
+    """
+    for parameter in parameters:
+        # Writes to `data` do not make autograd reject the backward pass that is in progress.
+        share = parameter.data.contiguous() / dist.get_world_size()
+        dist.all_reduce(share)
+        parameter.data.copy_(share)
+    for optimizer in optimizers_of(parameters, optimizers):
+        clear_state(optimizer)
