@@ -17,7 +17,7 @@ from lasgd.library.algorithms import registry
 
 ROOT = Path(lasgd.__file__).parent
 
-LAYERS = ("library", "launcher", "emulation", "recipe", "lab", "commands")
+LAYERS = ("library", "ddp", "launcher", "emulation", "recipe", "lab", "commands")
 """The folders of the package. Each may import from itself and from those before it."""
 
 MODULES = {

@@ -133,12 +133,12 @@ def values(model: nn.Module) -> torch.Tensor:
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()]).cpu()
 
 
-def write_state(folder: Path, samples: int, state: Any) -> Path:
+def write_state(folder: Path, samples: int, state: Any, has_joined: bool = False) -> Path:
     """Writes a checkpoint whose model has this `state`, and returns its path."""
     tensors: dict[str, torch.Tensor] = {}
     states = {"model": encode_state(state, "model", tensors.__setitem__)}
     position = {"epochs_done": 0, "data": None}
-    contents = Contents(samples, 0.0, 0, position, (None, 1.0), "0.1", [], states)
+    contents = Contents(samples, 0.0, 0, position, (None, 1.0), "0.1", [], states, has_joined)
     write_checkpoint(folder, contents, tensors)
     return folder / f"{samples:015d}.safetensors"
 

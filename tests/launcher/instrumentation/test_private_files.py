@@ -13,7 +13,7 @@ REDIRECT = """
 import os, shutil, sys
 from pathlib import Path
 from lasgd.launcher.instrumentation.private_files import redirect_writes
-from lasgd.launcher.instrumentation.startup import after_import
+from lasgd.library.common.import_hooks import after_import
 
 redirect_writes(sys.argv[1], after_import)
 """

@@ -431,8 +431,12 @@ def test_resuming_with_the_state_of_a_rank_that_joined_late_is_reported(start, t
     loop.averaging.runtime.has_joined = True
     loop.reach(100)
     loop.averaging.close()
+    resumed = start()
+    resumed.averaging.register_state(ema={})
+    resumed.reach(200)
+    resumed.averaging.close()
     stop_at_once(tmp_path, small_model(), ema={})
-    assert "ema: restored from a rank that had joined the run late" in caplog.text
+    assert caplog.text.count("ema: restored from a rank that had joined the run late") == 2
 
 
 def test_resuming_with_another_learning_rate_is_reported(tmp_path, caplog):

@@ -1,28 +1,19 @@
-"""Ranks whose scripts are seeded alike draw different numbers, and the same ones again when they
-are run again.
-"""
+"""Ranks that are seeded alike draw different numbers in their loops, and equal ones outside."""
 
 from __future__ import annotations
 
 import random
-import weakref
 
 import numpy as np
 import pytest
 import torch
 
 from helpers import alone, small_model, train_step
-from lasgd.library.runtime import seeding
-from lasgd.library.runtime.seeding import restore_common_seed, seed_per_rank
-
-
-class Run:
-    """Stands for an averaging."""
+from lasgd.library.runtime.seeding import RunSeeds
 
 
 @pytest.fixture(autouse=True)
-def own_generators(monkeypatch):
-    monkeypatch.setattr(seeding, "_active_runs", weakref.WeakSet())
+def own_generators():
     before = torch.get_rng_state(), random.getstate(), np.random.get_state()
     yield
     torch.set_rng_state(before[0])
@@ -30,66 +21,57 @@ def own_generators(monkeypatch):
     np.random.set_state(before[2])
 
 
-def drawn_after(rank: int | None, seed: int = 0) -> tuple:
+def attached(rank: int, seed: int = 0) -> RunSeeds:
     torch.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed)
-    if rank is not None:
-        seed_per_rank(rank, Run())
-    return drawn()
+    return RunSeeds(rank)
 
 
 def drawn() -> tuple:
     return torch.rand(()).item(), random.random(), np.random.rand()
 
 
+def drawn_in_loop(seeds: RunSeeds, steps: int = 1) -> tuple:
+    return [drawn() for _ in seeds.iterate(range(steps))][-1]
+
+
 def test_ranks_draw_apart_from_each_other_from_every_generator():
-    draws = [drawn_after(rank) for rank in range(4)]
+    draws = [drawn_in_loop(attached(rank)) for rank in range(4)]
     assert all(len(set(of_one_generator)) == 4 for of_one_generator in zip(*draws, strict=True))
 
 
 def test_rank_0_draws_what_a_single_process_would():
-    assert drawn_after(0) == drawn_after(None)
+    attached(0)
+    assert drawn() == drawn_in_loop(attached(0))
 
 
 def test_a_run_can_be_repeated_and_another_seed_gives_another_one():
-    assert drawn_after(3) == drawn_after(3)
-    assert not set(drawn_after(3)) & set(drawn_after(3, seed=1))
+    assert drawn_in_loop(attached(3)) == drawn_in_loop(attached(3))
+    assert not set(drawn_in_loop(attached(3))) & set(drawn_in_loop(attached(3, seed=1)))
 
 
-def test_after_a_run_all_ranks_draw_the_same_numbers_but_not_those_of_the_run():
-    def after_runs_of(rank: int) -> list[tuple]:
-        numbers = [drawn_after(None)]
-        for _ in range(2):
-            run = Run()
-            seed_per_rank(rank, run)
-            for _ in range(rank):  # ranks take different numbers of steps
-                drawn()
-            restore_common_seed(run)
-            numbers.append(drawn())
-            restore_common_seed(run)  # it is closed when other numbers have been drawn already
-            numbers.append(drawn())
-        return numbers
+def test_ranks_agree_on_a_split_outside_the_loop_even_if_the_run_is_never_closed():
+    def splits_of(rank: int) -> list[tuple]:
+        seeds = attached(rank)
+        splits = [drawn()]
+        drawn_in_loop(seeds, steps=1 + rank)
+        splits.append(drawn())
+        for _ in seeds.iterate(range(5)):
+            break
+        return [*splits, drawn()]
 
-    numbers = after_runs_of(0)
-    assert numbers == after_runs_of(1) == after_runs_of(2)
-    assert len(set(numbers)) == 5
+    assert splits_of(0) == splits_of(1) == splits_of(2)
+    assert len(set(splits_of(0))) == 3
 
 
-def test_ranks_draw_apart_until_the_last_run_of_the_process_has_ended():
-    def within_and_after_the_second_of(rank: int) -> tuple[tuple, tuple]:
-        first, second = Run(), Run()
-        drawn_after(None)
-        seed_per_rank(rank, first)
-        seed_per_rank(rank, second)
-        restore_common_seed(first)
-        within = drawn()
-        restore_common_seed(second)
-        return within, drawn()
-
-    (within_0, after_0), (within_1, after_1) = map(within_and_after_the_second_of, range(2))
-    assert not set(within_0) & set(within_1)
-    assert after_0 == after_1
+def test_no_epoch_repeats_the_numbers_of_another_epoch_or_rank():
+    draws = []
+    for rank in range(3):
+        seeds = attached(rank)
+        for _ in seeds.iterate(range(3)):
+            draws += [drawn(), drawn_in_loop(seeds)]
+    assert len(set(draws)) == 18
 
 
 @pytest.mark.parametrize("is_closed", [False, True])

@@ -167,7 +167,7 @@ def checkpoint_files() -> Process:
 
 def checkpoint_file_seeds() -> list[bytes]:
     pieces = [("torch.uint8", 3, "abc"), ("torch.uint8", 2, "de")]
-    return [sequence([[100, 7], ["a problem"]], [3, 2], pieces, [])]
+    return [sequence([[100, False, 7], ["a problem"]], [3, 2], pieces, [])]
 
 
 @contextlib.contextmanager

@@ -170,6 +170,19 @@ def test_a_checkpoint_travels_without_the_weights_that_the_receiver_has(received
     assert 0 < received[1] < 5000 and 0 < received[2] < 5000
 
 
+@pytest.mark.parametrize(("original", "expected"), [(990, 990), (500, 1000)])
+def test_the_checkpoint_of_a_late_joiner_is_used_only_if_it_is_clearly_newer(
+    tmp_path, original, expected
+):
+    write_state(tmp_path / "0", 1000, {}, has_joined=True)
+    write_state(tmp_path / "1", original, {})
+
+    def rank(group: lasgd.RankGroup):
+        return wait_newest(group, tmp_path / str(group.rank), (), LIMIT_S, print).contents.samples
+
+    assert on_all_ranks(2, rank) == [expected, expected]
+
+
 def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_rank_has(
     received, tmp_path
 ):

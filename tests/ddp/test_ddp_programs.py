@@ -1,0 +1,230 @@
+"""DDP programs on real ranks get DDP's result through `-m lasgd.ddp`, or a clear error."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from simulated_devices import needs_simulated_device
+from two_hosts import two_hosts
+from warm_python import Python
+
+pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.smoke]
+
+PROGRAMS = str(Path(__file__).parents[1] / "support" / "ddp_programs.py")
+TIMEOUT_S = 120
+SLOW = "4e5"  # bytes per second, so that an all-reduce takes about ten steps
+FAST = "1e10"
+
+
+class Rank(NamedTuple):
+    code: int | None
+    output: str
+
+    @property
+    def result(self) -> dict:
+        assert self.code == 0, self.output
+        return json.loads(re.findall("RESULT (.*)", self.output)[0])
+
+
+@pytest.fixture
+def run(tmp_path_factory):
+    """Runs a program on ranks with these `machines`. A `link` of None means PyTorch's DDP."""
+
+    def run(name, link=SLOW, machines=(0, 1), awaited=None, **variables) -> list[Rank]:
+        folder = tmp_path_factory.mktemp(name)
+        variables |= {"WORLD_SIZE": str(len(machines)), "INIT_METHOD": f"file://{folder}/store"}
+        variables |= {"LINK_BYTES_PER_S": link} if link else {"STEP_S": "0"}
+        variables |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+        command = ["-m", "lasgd.ddp", PROGRAMS, name] if link else [PROGRAMS, name]
+        with contextlib.ExitStack() as cleanup:
+            processes = []
+            for rank, machine in enumerate(machines):
+                own = os.environ | variables | {"RANK": str(rank), "GROUP_RANK": str(machine)}
+                processes.append(
+                    Python(*command, cwd=folder, environment=own, out=folder / str(rank))
+                )
+                cleanup.callback(processes[-1].close)
+            codes = [process.wait(TIMEOUT_S) for process in processes[:awaited]]
+        return [Rank(code, (folder / str(rank)).read_text()) for rank, code in enumerate(codes)]
+
+    return run
+
+
+def assert_averaged(first: Rank, reference: Rank) -> None:
+    assert first.result["loss"] < 1.05 * reference.result["loss"]
+    assert first.result["random"] == reference.result["random"]  # the seeds are the program's
+    assert "averaging in the background" in first.output
+    assert "exact DDP" not in first.output
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "plain",
+        "sgd_with_batch_norm",
+        "accumulation_clipping_and_moving_average",
+        "compiled",
+        "static_graph",
+        "unused_parameters",
+        "one_rank_overflows",
+        "second_training",
+        "second_optimizer",
+        "chained_wrappers",
+    ],
+)
+def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, name):
+    first, second = run(name)
+    assert_averaged(first, run(name, None)[0])
+    assert first.result["digest"] != second.result["digest"]
+
+
+def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
+    first, _ = run("slow_rank")
+    assert_averaged(first, run("plain", None)[0])
+    expected = r"lasgd: 200 steps took .* would have added about 12\d.\d ms; rank 1 set the pace"
+    assert re.match(expected, first.output.splitlines()[-1])
+
+
+@pytest.mark.parametrize("machines", [(0, 0, 1, 1), (0, 0, 1)])
+def test_the_ranks_of_a_machine_stay_identical(run, machines):
+    ranks = run("plain", machines=machines)
+    assert_averaged(ranks[0], run("plain", None, machines)[0])
+    digests = [rank.result["digest"] for rank in ranks]
+    assert digests[0] == digests[1] != digests[2] == digests[-1]
+
+
+def test_averaging_can_be_forced_on_one_machine(run):
+    first, _ = run("plain", FAST, (0, 0), LASGD_DDP="averaging")
+    assert_averaged(first, run("plain", None)[0])
+
+
+def test_a_gan_learns_although_averaging_begins_within_an_iteration(run):
+    first, _ = run("gan", "1.5e5")  # the second pass decides
+    assert first.result["error"] < 0.2
+    assert "were averaged" in first.output
+
+
+def test_a_frozen_base_is_not_sent(run):
+    assert run("frozen_base")[0].result["bytes"] < 10_000
+
+
+@needs_simulated_device
+def test_a_step_on_cuda_does_not_synchronize_and_the_memory_is_released(run):
+    first, _ = run("on_simulated_cuda")
+    assert first.result == {"synchronizations": [], "hazards": [], "kept_bytes": 0}
+    assert "80 were averaged" in first.output
+
+
+def test_a_deleted_model_is_freed_and_its_rounds_end(run):
+    result = run("deleted")[0].result
+    assert result["is_freed"]
+    assert "lasgd-communicator" not in result["threads"]
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "reason"),
+    [
+        ("sgd_with_batch_norm", {"link": FAST, "machines": (0, 1, 2)}, "would save little"),
+        ("plain", {"LASGD_DDP": "exact"}, 'the mode is "exact"'),
+        ("plain", {"machines": (0, 0)}, "on one machine"),
+        ("sharded_optimizer", {}, "ZeroRedundancyOptimizer"),
+        ("sharded_optimizer", {"LASGD_DDP": "averaging"}, "ZeroRedundancyOptimizer"),
+        ("own_hook", {}, "communication hook"),
+        ("uneven_inputs", {}, "uneven inputs"),
+    ],
+)
+def test_an_exact_run_is_bit_identical_to_ddp_and_says_why(run, name, options, reason):
+    ranks = run(name, **options)
+    references = run(name, None, options.get("machines", (0, 1)))
+    assert [rank.result for rank in ranks] == [rank.result for rank in references]
+    (line,) = re.findall("using exact DDP, because .*", ranks[0].output)
+    assert reason in line
+
+
+@pytest.mark.parametrize("machines", [(0, 1), (0, 0, 1, 1)])
+def test_unlike_data_continues_as_exact_ddp(run, machines):
+    ranks = run("unlike_data", machines=machines)
+    assert ranks[0].result == ranks[-1].result
+    assert ranks[0].result["loss"] < 1.05 * run("unlike_data", None, machines)[0].result["loss"]
+    assert re.search("continuing as exact DDP.*unlike data", ranks[0].output)
+
+
+def test_a_step_that_one_rank_skips_continues_as_exact_ddp(run):
+    first, second = run("skipped_step")
+    assert first.result == second.result
+    assert re.search("continuing as exact DDP.*skipped an optimizer step", first.output)
+
+
+def test_ranks_that_resume_from_their_own_replicas_become_equal_in_an_exact_run(run):
+    first, second = run("resumed_from_own_replica", FAST)
+    assert first.result == second.result
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("stops_early", "rank 0 continues to train, but rank 1 has ended"),
+        ("stops_early_at_barrier", "rank 1 waits in a collective that rank 0 has not called"),
+        ("stops_early_and_trains_again", "rank 1 creates a new wrapper"),
+        ("own_learning_rate", "but to 0.001 on rank 1"),
+        ("other_model", "disagree on the model"),
+        ("other_version", "disagree on the version of lasgd"),
+    ],
+)
+def test_ranks_that_differ_all_stop_with_the_cause(run, name, message):
+    ranks = run(name)
+    for rank in ranks:
+        assert rank.code == 1, rank.output
+        assert message in rank.output
+    assert "Traceback" not in ranks[0].output
+
+
+@pytest.mark.parametrize(
+    ("name", "link", "message"),
+    [
+        ("killed", SLOW, "rank 1 was killed"),
+        ("killed", FAST, "rank 1 was killed"),
+        ("frozen", SLOW, "rank 1 has not responded for 5 s"),
+        ("frozen_in_collective", FAST, "rank 1 has not responded for 5 s"),
+        ("rank_without_lasgd", SLOW, "rank 1 uses PyTorch's DistributedDataParallel"),
+    ],
+)
+def test_a_missing_rank_is_named(run, name, link, message):
+    (first,) = run(name, link, awaited=1, LASGD_DDP_TIMEOUT_S="5")
+    assert first.code == 1, first.output
+    assert message in first.output
+
+
+def test_the_exit_code_is_that_of_the_program(run):
+    assert [rank.code for rank in run("exits")] == [7, 7]
+
+
+@pytest.mark.root
+def test_torchrun_on_two_hosts_needs_no_further_setting(tmp_path):
+    with two_hosts(tmp_path) as both:
+        processes = []
+        for index, host in enumerate(both.hosts):
+            options = f"--nnodes 2 --node-rank {index} --master-addr {both.hosts[0].name}".split()
+            command = [
+                "-m",
+                "torch.distributed.run",
+                *options,
+                "-m",
+                "lasgd.ddp",
+                PROGRAMS,
+                "plain",
+            ]
+            variables = both._network.environment(index)  # which DDP needs on such hosts too
+            processes.append(
+                host.start(*command, **variables, INIT_METHOD="env://", LASGD_DDP="averaging")
+            )
+        for host, process in zip(both.hosts, processes, strict=True):
+            assert process.wait(TIMEOUT_S) == 0, host.said
+            assert "200 were averaged" in host.said

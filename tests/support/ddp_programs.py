@@ -1,0 +1,378 @@
+"""Small programs for DistributedDataParallel: `ddp_programs.py NAME` runs the function NAME.
+
+With LINK_BYTES_PER_S, lasgd believes that it has measured this link. The kernel then limits the
+rounds to it, whereas exact steps keep the speed of loopback. Each rank prints a line of JSON.
+"""
+
+import contextlib
+import copy
+import gc
+import json
+import os
+import signal
+import sys
+import threading
+import time
+import weakref
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.functional import cross_entropy, softplus
+from torch.nn.parallel import DistributedDataParallel
+
+from lasgd.ddp.handshake import AllReduceCost, Handshake
+from lasgd.library.runtime.membership.broadcast import digest
+
+RANK = int(os.environ["RANK"])
+STEP_S = float(os.environ.get("STEP_S", 0.01))
+CENTERS = torch.randn(60, 24, generator=torch.Generator().manual_seed(7))
+OWN = torch.Generator().manual_seed(100 + RANK)
+
+
+def batch(size=48, generator=OWN):
+    clusters = torch.randint(len(CENTERS), (size,), generator=generator)
+    return CENTERS[clusters] + 1.2 * torch.randn(size, 24, generator=generator), clusters % 6
+
+
+def mlp(outputs=6, width=96):
+    layers = [nn.Linear(24, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU()]
+    return nn.Sequential(*layers, nn.Linear(width, outputs))
+
+
+class Training:
+    def __init__(self, module=None, steps=200, optimizer=torch.optim.AdamW, lr=0.01, **options):
+        self.model = DistributedDataParallel(module or mlp(), **options)
+        self.optimizer = optimizer(self.model.parameters(), lr=lr)
+        self.schedule = torch.optim.lr_scheduler.CosineAnnealingLR(self.optimizer, steps)
+        self.steps = range(steps)
+
+    def loss(self):
+        time.sleep(STEP_S)
+        x, y = batch()
+        return cross_entropy(self.model(x), y)
+
+    def step(self, loss=None):
+        self.optimizer.zero_grad()
+        (self.loss() if loss is None else loss).backward()
+        self.optimizer.step()
+        self.schedule.step()
+
+    def run(self, after_step=lambda step: None):
+        for step in self.steps:
+            self.step()
+            if after_step(step):
+                break
+        return self.result()
+
+    @torch.no_grad()
+    def result(self):
+        x, y = batch(4000, torch.Generator().manual_seed(1))
+        weights = nn.utils.parameters_to_vector(self.model.parameters())
+        loss = cross_entropy(self.model.module.eval()(x), y).item()
+        return {"loss": loss, "digest": digest(weights), "random": torch.rand(()).item()}
+
+
+# Programs that can be averaged
+
+
+def plain():
+    return Training().run()
+
+
+def sgd_with_batch_norm():
+    torch.manual_seed(RANK)  # DDP begins with the weights of rank 0
+    module = mlp().insert(1, nn.BatchNorm1d(96))
+    return Training(module, 600, lambda p, lr: torch.optim.SGD(p, lr, 0.9), lr=0.3).run()
+
+
+def accumulation_clipping_and_moving_average():
+    training = Training(gradient_as_bucket_view=True)
+    model = training.model
+    for step in training.steps:
+        with model.no_sync():
+            training.loss().backward()
+        training.loss().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        training.optimizer.step()
+        training.optimizer.zero_grad()
+        training.schedule.step()
+        if step == 100:
+            average = torch.optim.swa_utils.AveragedModel(model)
+        if step >= 100:
+            average.update_parameters(model)
+    model.load_state_dict(average.module.state_dict())
+    return training.result()
+
+
+def compiled():
+    training = Training()
+    training.model = torch.compile(training.model, backend="aot_eager")
+    return training.run()
+
+
+def static_graph():
+    return Training(static_graph=True).run()
+
+
+class Heads(nn.ModuleList):
+    def forward(self, x):
+        return self[1 + (RANK if self.training else 1)](self[0](x))
+
+
+def own_heads(steps=200):
+    module = Heads([mlp()[:-1], nn.Linear(96, 6), nn.Linear(96, 6)])
+    return Training(module, steps, find_unused_parameters=True)
+
+
+def unused_parameters():
+    return own_heads().run()
+
+
+def slow_rank():
+    return Training().run(lambda step: time.sleep(2 * STEP_S * RANK))
+
+
+def one_rank_overflows():
+    training = Training()
+    scaler = torch.GradScaler("cpu")
+    batches = 0
+    while training.schedule.last_epoch < 200:
+        training.optimizer.zero_grad()
+        factor = 1e38 if RANK == 1 and batches % 40 == 0 else 1
+        scaler.scale(training.loss() * factor).backward()
+        scale = scaler.get_scale()
+        scaler.step(training.optimizer)
+        scaler.update()
+        if scaler.get_scale() == scale:
+            training.schedule.step()
+        dist.barrier()
+        batches += 1
+    return training.result()
+
+
+def second_training():
+    first = Training(steps=30)
+    first.run()
+    return Training(first.model.module).run()
+
+
+def second_optimizer():
+    training = Training(steps=30)
+    training.run()
+    training.optimizer = torch.optim.AdamW(training.model.parameters(), 0.01)
+    training.schedule = torch.optim.lr_scheduler.CosineAnnealingLR(training.optimizer, 200)
+    training.steps = range(200)
+    return training.run()
+
+
+def chained_wrappers():
+    training = Training(mlp(24))
+    head = DistributedDataParallel(nn.Linear(24, 6))
+    training.optimizer.param_groups[0]["params"] += head.parameters()
+    for _ in training.steps:
+        time.sleep(STEP_S)
+        x, y = batch()
+        training.step(cross_entropy(head(training.model(x)), y))
+    training.model.module.append(head.module)
+    return training.result()
+
+
+def gan():
+    def adam(parameters, lr):
+        return torch.optim.Adam(parameters, lr, betas=(0.5, 0.999))
+
+    generator = Training(mlp(24), optimizer=adam, lr=0.0005)
+    critic = Training(mlp(1), optimizer=adam, lr=0.002)
+    for _ in generator.steps:
+        time.sleep(STEP_S)
+        fake = generator.model(batch()[0])
+        scores = critic.model(torch.cat([1 + batch()[0] / 5, fake.detach()]))
+        critic.step(softplus(-scores[:48]).mean() + softplus(scores[48:]).mean())
+        generator.step(softplus(-critic.model(fake)).mean())
+    return {"error": abs(fake.mean().item() - 1)}
+
+
+def frozen_base():
+    module = mlp(width=2000)
+    module[:-1].requires_grad_(False)
+    Training(module, steps=12).run()
+    cluster = next(iter(sys.modules["lasgd.ddp.registration"]._coordinators.values())).cluster
+    return {"bytes": cluster._group.bytes_sent}
+
+
+def deleted():
+    training = Training(steps=30)
+    training.run()
+    weight = weakref.ref(training.model.module[0].weight)
+    del training
+    gc.collect()
+    gc.collect()
+    return {"is_freed": weight() is None, "threads": [each.name for each in threading.enumerate()]}
+
+
+def on_simulated_cuda():
+    import simulated_device
+
+    device = simulated_device.install("cuda")
+    # Gloo cannot send tensors of this device, which DDP would do once to order its buckets.
+    dist.Reducer._rebuild_buckets = lambda reducer: False
+    dist.Logger.set_runtime_stats_and_log = lambda logger: None  # it needs real CUDA events
+    batches = [[tensor.to(device) for tensor in batch()] for _ in range(80)]
+    initial_bytes = simulated_device.usage.used_bytes
+    training = Training(mlp().to(device), mode="averaging")
+    for step, (x, y) in enumerate(batches):
+        if step == 10:
+            simulated_device.costs_by_line.clear()
+        time.sleep(STEP_S)
+        training.step(cross_entropy(training.model(x), y))
+    synchronizations = [
+        (site, count)
+        for (thread, counter, site), count in simulated_device.costs_by_line.copy().items()
+        if counter == "synchronizations" and not thread.startswith("lasgd")
+    ]
+    del training
+    gc.collect()
+    return {
+        "synchronizations": synchronizations,
+        "hazards": list(simulated_device.hazards),
+        "kept_bytes": simulated_device.usage.used_bytes - initial_bytes,
+    }
+
+
+# Programs that need exact DDP
+
+
+def sharded_optimizer():
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    def sharded(parameters, lr):
+        return ZeroRedundancyOptimizer(parameters, torch.optim.AdamW, lr=lr)
+
+    return Training(steps=40, optimizer=sharded).run()
+
+
+def own_hook():
+    from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+
+    training = Training(steps=40)
+    training.model.register_comm_hook(None, fp16_compress_hook)
+    return training.run()
+
+
+def uneven_inputs():
+    training = Training(steps=40)
+    with training.model.join():
+        for _ in range(20 + 20 * RANK):
+            training.step()
+    return training.result()
+
+
+def unlike_data():
+    training = Training(steps=1000)
+
+    def closure():
+        time.sleep(STEP_S * (training.schedule.last_epoch < 100))
+        x, y = batch(96)
+        is_own = y % 2 == int(os.environ["GROUP_RANK"])
+        training.optimizer.zero_grad()
+        cross_entropy(training.model(x[is_own]), y[is_own]).backward()
+
+    for _ in training.steps:
+        training.optimizer.step(closure)  # as in Lightning, so switches happen within a step
+        training.schedule.step()
+    assert training.optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+    return training.result()
+
+
+def skipped_step():
+    training = own_heads(60)
+    for step in training.steps:
+        training.optimizer.zero_grad()
+        training.loss().backward()
+        if (RANK, step) != (1, 30):
+            training.optimizer.step()
+    return training.result()
+
+
+def resumed_from_own_replica():
+    training = Training(steps=40)
+    state = copy.deepcopy(training.model.state_dict())
+    state["module.0.bias"] += 0.01 * RANK
+    training.model.load_state_dict(state)
+    return training.run()
+
+
+# Programs that must end with an error
+
+
+def on_rank_1(action):
+    training = Training(steps=10_000)
+    training.run(lambda step: (RANK, step) == (1, 30) and action(training))
+
+
+def stops_early():
+    on_rank_1(lambda training: True)
+
+
+def stops_early_at_barrier():
+    stops_early()
+    dist.barrier()
+
+
+def stops_early_and_trains_again():
+    stops_early()
+    plain()
+
+
+def own_learning_rate():
+    on_rank_1(lambda training: training.optimizer.param_groups[0].update(lr=0.001))
+
+
+def killed():
+    on_rank_1(lambda training: os.kill(os.getpid(), signal.SIGKILL))
+
+
+def frozen():
+    on_rank_1(lambda training: os.kill(os.getpid(), signal.SIGSTOP))
+
+
+def frozen_in_collective():
+    from lasgd.ddp import lockstep
+
+    lockstep.GRACE_S = 1.0
+    Training(steps=30).run()
+    if RANK == 1:
+        os.kill(os.getpid(), signal.SIGSTOP)
+    dist.barrier()
+
+
+def other_model():
+    Training(mlp(6 + RANK))
+
+
+def other_version():
+    sys.modules[Handshake.__module__].PROTOCOL_VERSION += RANK
+    Training()
+
+
+def rank_without_lasgd():
+    kind = DistributedDataParallel.__base__ if RANK else DistributedDataParallel
+    kind(mlp())
+
+
+def exits():
+    Training(steps=30).run()
+    sys.exit(7)
+
+
+if __name__ == "__main__":
+    with contextlib.suppress(KeyError):
+        cost = AllReduceCost(1e-4, float(os.environ["LINK_BYTES_PER_S"]))
+        Handshake.wait_cost = lambda handshake: cost
+    dist.init_process_group(
+        "gloo", os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
+    )
+    torch.manual_seed(0)
+    print(f"RESULT {json.dumps(globals()[sys.argv[1]]())}", flush=True)
+    dist.destroy_process_group()
