@@ -1,0 +1,83 @@
+"""Runs a command under torchrun on emulated hosts, each with one core and its own folder."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+from lasgd.emulation.cluster.links import Link
+from lasgd.emulation.network_namespaces import ShapedNetwork
+
+PROGRAMS = Path(__file__).resolve().parent / "programs"
+UNLIMITED = Link(12.5e9, 12.5e9)
+"""100 Gbit/s, which is more than these hosts can send."""
+TIMEOUT_S = 3600.0
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The output and the exit code of each host, and the duration of the whole command."""
+
+    logs: list[str]
+    exit_codes: list[int]
+    command_s: float
+
+    def timing(self) -> dict:
+        """Returns what programs/timed.py and lasgd have printed. Raises if a host has failed."""
+        if any(self.exit_codes):
+            raise RuntimeError("\n".join(log[-3000:] for log in self.logs))
+        found = re.findall(r"STEPS (\d+) in ([\d.]+) s", "".join(self.logs))
+        return {
+            "steps": int(found[0][0]),
+            "training_s": max(float(seconds) for _, seconds in found),
+            "command_s": self.command_s,
+            "messages": re.findall(r"lasgd: (.*)", self.logs[0]),
+        }
+
+
+def link_for(delay_steps: float, step_s: float, trained_bytes: int, ranks: int = 2) -> Link:
+    """Returns the link on which a ring all-reduce of `trained_bytes` takes `delay_steps`."""
+    rate = 2 * (ranks - 1) / ranks * trained_bytes / (delay_steps * step_s)
+    return Link(rate, rate)
+
+
+def run_on_hosts(
+    method: str,
+    command: Sequence[object],
+    folder: Path,
+    link: Link = UNLIMITED,
+    layout: tuple[int, int] = (2, 1),
+    variables: Mapping[str, str] | None = None,
+) -> Outcome:
+    """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each."""
+    hosts, local_ranks = layout
+    folders = [folder / str(host) for host in range(hosts)]
+    with ShapedNetwork(hosts, [link] * hosts) as network, ExitStack() as cleanup:
+        begin_s = time.perf_counter()
+        processes = []
+        for host, own_folder in enumerate(folders):
+            own_folder.mkdir(parents=True)
+            words = [*network.command_prefix(host), "taskset", "-c", host % os.cpu_count()]
+            words.append(sys.executable)
+            if layout != (1, 1):
+                words += ["-m", "torch.distributed.run", "--nnodes", hosts, "--node-rank", host]
+                words += ["--nproc-per-node", local_ranks, "--master-addr", network.rank_address(0)]
+            words += [PROGRAMS / "timed.py", method, *command]
+            environment = {**os.environ, **network.environment(host), **(variables or {})}
+            environment.update(OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="")
+            log = cleanup.enter_context((own_folder / "log").open("w"))
+            process = subprocess.Popen(
+                list(map(str, words)), cwd=own_folder, env=environment, stdout=log, stderr=log
+            )
+            cleanup.callback(process.terminate)
+            processes.append(process)
+        exit_codes = [process.wait(TIMEOUT_S) for process in processes]
+        command_s = time.perf_counter() - begin_s
+    return Outcome([(each / "log").read_text() for each in folders], exit_codes, command_s)

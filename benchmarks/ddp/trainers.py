@@ -1,0 +1,164 @@
+"""Runs four unedited DDP trainers through `-m lasgd.ddp`, on hosts with one core and shaped links.
+
+The reference is the same command under plain DDP on an unlimited link, with the learning rate that
+is best for it. D is the duration of an fp32 all-reduce on the link, in steps of the reference.
+
+    links     lasgd at D = 10 and 100, each seed directly after its reference
+    alone     one machine with the joint batch
+    hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10
+    layouts   four hosts, and two hosts with two ranks each. Only these steps are padded by a sleep
+
+It needs root. public_trainers.py says how to set up the folder WORK.
+"""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from ddp.hosts import UNLIMITED, link_for, run_on_hosts
+from ddp.public_trainers import COMMITS, TRAINERS
+from shared.reporting import Bar, make_parser, run_card
+from shared.stored_runs import Runs, StoredRuns, add_options
+
+NAME = "ddp_trainers"
+SEEDS = (0, 1, 2)
+DELAYS = (10, 100)
+HOOKS = ("powersgd:1", "powersgd:4", "post-local:8", "post-local:32", "fp16")
+WITH_HOOKS = ("lightning", "diffusers")
+WITH_LAYOUTS = "lightning"
+LAYOUTS = ((4, 1), (2, 2))
+PADDING_S = 0.2
+TOLERANCE = 0.02
+
+
+class Experiment:
+    """The runs of one trainer. It begins by tuning the learning rate of DDP."""
+
+    def __init__(self, name: str, work: Path, stored: StoredRuns):
+        self.name = name
+        self.trainer = TRAINERS[name](work)
+        self.stored = stored
+        if not self.trainer.assets.exists():
+            self.trainer.assets.mkdir(parents=True)
+            self.trainer.prepare()
+        tried = [self.run("tuning", "ddp", lr=lr) for lr in self.trainer.rates]
+        choose = max if self.trainer.higher_is_better else min
+        self.lr = choose(tried, key=lambda run: run["result"])["lr"]
+
+    def run(self, part, method, delay=0, seed=0, layout=(2, 1), lr=None, reference=None) -> dict:
+        lr = lr or self.lr
+        hosts, local_ranks = layout
+        settings = {"trainer": self.name, "part": part, "method": method, "delay": delay}
+        settings |= {"layout": f"{hosts}x{local_ranks}", "lr": lr, "seed": seed}
+        link = UNLIMITED
+        if delay:
+            link = link_for(delay, step_s(reference), self.trainer.trained_bytes, hosts)
+        variables = self.trainer.variables | {"PADDING_S": str(PADDING_S * (part == "layouts"))}
+
+        def measure():
+            command = self.trainer.command(lr, seed, hosts * local_ranks)
+            with tempfile.TemporaryDirectory() as folder:
+                outcome = run_on_hosts(method, command, Path(folder), link, layout, variables)
+                timing = outcome.timing()
+                return settings | timing | {"result": self.trainer.result(Path(folder, "0"))}
+
+        key = ", ".join(map(str, settings.values()))
+        self.stored.measure({key: measure}, keep=part == "tuning")
+        return self.stored.runs[key]
+
+    def links(self, seeds):
+        for seed in seeds:
+            reference = self.run("links", "ddp", seed=seed)
+            for delay in DELAYS:
+                self.run("links", "lasgd", delay, seed, reference=reference)
+
+    def alone(self, seeds):
+        self.run("alone", "ddp", layout=(1, 1))
+
+    def hooks(self, seeds):
+        for method in HOOKS if self.name in WITH_HOOKS else ():
+            self.run("hooks", method, DELAYS[0], reference=self.run("links", "ddp"))
+
+    def layouts(self, seeds):
+        for seed in seeds if self.name == WITH_LAYOUTS else ():
+            reference = self.run("layouts", "ddp", seed=seed, layout=LAYOUTS[0])
+            for layout in LAYOUTS:
+                self.run("layouts", "lasgd", DELAYS[0], seed, layout, reference=reference)
+
+
+def step_s(run) -> float:
+    return run["training_s"] / run["steps"]
+
+
+def select(runs: Runs, **wanted) -> list:
+    return [run for run in runs.values() if wanted.items() <= run.items()]
+
+
+def mean(runs, key: str) -> float:
+    return statistics.fmean(run[key] for run in runs)
+
+
+def has_quality(runs, references) -> bool:
+    """Returns whether the mean is no worse than DDP's worst seed, or than its mean by 2 %."""
+    sign = -1 if TRAINERS[runs[0]["trainer"]].higher_is_better else 1
+    worst = max(sign * run["result"] for run in references)
+    tolerated = (sign + TOLERANCE) * mean(references, "result")
+    return sign * mean(runs, "result") <= max(worst, tolerated)
+
+
+def compare(what: str, runs, references, min_speed: float) -> Iterator[Bar]:
+    quality = speed = None
+    if len(runs) == len(SEEDS):
+        quality = has_quality(runs, references)
+        speed = mean(references, "training_s") / mean(runs, "training_s")
+    yield Bar(f"{what}: DDP's quality", quality)
+    yield Bar(f"{what}: speed relative to DDP on an unlimited link", speed, at_least=min_speed)
+
+
+def bars(runs: Runs) -> Iterator[Bar]:
+    for name in TRAINERS:
+        references = select(runs, trainer=name, part="links", method="ddp")
+        for delay in DELAYS:
+            ours = select(runs, trainer=name, part="links", delay=delay)
+            yield from compare(f"{name}, D = {delay}", ours, references, 0.8)
+        ours = select(runs, trainer=name, part="links", delay=DELAYS[0])
+        hooks = select(runs, trainer=name, part="hooks")
+        if ours and hooks:
+            good_s = [run["training_s"] for run in hooks if has_quality([run], references)]
+            is_sooner = all(mean(ours, "training_s") < other_s for other_s in good_s)
+            yield Bar(f"{name}: sooner than every hook that has DDP's quality", is_sooner)
+    references = select(runs, part="layouts", method="ddp")
+    for hosts, ranks in LAYOUTS:
+        ours = select(runs, part="layouts", method="lasgd", layout=f"{hosts}x{ranks}")
+        yield from compare(f"{hosts} hosts of {ranks}, padded", ours, references, 0.9)
+    ours = select(runs, method="lasgd")
+    alarms = [run for run in ours if "exact DDP" in " ".join(run["messages"])]
+    yield Bar(f"false alarms in {len(ours)} runs", len(alarms), at_most=0)
+
+
+def main() -> int:
+    parts = ["links", "alone", "hooks", "layouts"]
+    parser = make_parser(NAME, __doc__)
+    add_options(parser)
+    parser.add_argument("work", type=Path)
+    parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=list(TRAINERS))
+    parser.add_argument("--parts", nargs="*", choices=parts, default=parts)
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    arguments = parser.parse_args()
+    card = run_card({"commits": COMMITS, "padding_s": PADDING_S}, SEEDS)
+    stored = StoredRuns(NAME, arguments, card, bars)
+    for name in arguments.trainers:
+        experiment = Experiment(name, arguments.work.resolve(), stored)
+        for part in arguments.parts:
+            getattr(experiment, part)(arguments.seeds)
+    return stored.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
