@@ -156,10 +156,18 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
     assert re.search("continuing as exact DDP.*unlike data", ranks[0].output)
 
 
-def test_a_step_that_one_rank_skips_continues_as_exact_ddp(run):
-    first, second = run("skipped_step")
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("skipped_step", "continuing as exact DDP.*skipped an optimizer step"),
+        ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
+        ("exact_beside_another_wrapper", "all were exact"),
+    ],
+)
+def test_ranks_that_must_not_be_averaged_end_with_equal_weights(run, name, message):
+    first, second = run(name)
     assert first.result == second.result
-    assert re.search("continuing as exact DDP.*skipped an optimizer step", first.output)
+    assert re.search(message, first.output)
 
 
 def test_ranks_that_resume_from_their_own_replicas_become_equal_in_an_exact_run(run):

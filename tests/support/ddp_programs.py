@@ -163,7 +163,9 @@ def second_optimizer():
     training.optimizer = torch.optim.AdamW(training.model.parameters(), 0.01)
     training.schedule = torch.optim.lr_scheduler.CosineAnnealingLR(training.optimizer, 200)
     training.steps = range(200)
-    return training.run()
+    result = training.run()
+    assert all(state["step"] == 200 for state in training.optimizer.state.values())
+    return result
 
 
 def chained_wrappers():
@@ -293,6 +295,21 @@ def skipped_step():
         if (RANK, step) != (1, 30):
             training.optimizer.step()
     return training.result()
+
+
+def manual_updates():
+    training = Training(steps=300)
+    for _ in training.steps:
+        training.model.zero_grad()
+        training.loss().backward()
+        for parameter in training.model.parameters():
+            parameter.data -= 0.1 * parameter.grad
+    return training.result()
+
+
+def exact_beside_another_wrapper():
+    training = Training(steps=60, mode="exact")
+    return training.run(lambda step: step == 10 and not DistributedDataParallel(mlp()))
 
 
 def resumed_from_own_replica():

@@ -37,6 +37,8 @@ UNLIKE_DATA = (
     "the ranks have unlike data: their gradients keep differing in the same direction. Shuffle "
     "the data across the ranks to average"
 )
+_EQUALIZED = "from the mean weights, with new optimizer state"
+_FORCED = 'the mode is "averaging"'
 _NEW_OPTIMIZER = "a new optimizer"
 
 
@@ -51,7 +53,6 @@ class Coordinator:
         """Whether the program has a GradScaler on any rank."""
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s)
         self._summary = Summary()
-        self._mode = "auto"
         self._reductions: list[Reduction] = []  # of the current training
         self._measurement: Measurement | None = None
         self._engine: Engine | None = None
@@ -59,7 +60,8 @@ class Coordinator:
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()
         self._has_new_optimizer = False
         self._said = ""
-        self._step_hook = register_optimizer_step_post_hook(torch.compiler.disable(self._on_step))
+        on_step: Any = torch.compiler.disable(self._on_step)
+        self._step_hook = register_optimizer_step_post_hook(on_step)
 
     # Wrappers
 
@@ -76,11 +78,8 @@ class Coordinator:
         if self._measurement is None or self._measurement.passes:
             self._reductions = []
             self._optimizers = []
-            self._mode = mode
             self._measure()
-        if mode == "exact":
-            self._mode = mode
-        reduction = Reduction(wrapper, self)
+        reduction = Reduction(wrapper, mode, self)
         self._reductions.append(reduction)
         weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
         return reduction
@@ -116,7 +115,7 @@ class Coordinator:
         statuses = self._lockstep.wait_compared(LEAD)
         self._summary.add_statuses(statuses)
         if self._engine:
-            self._check(self._engine, statuses)
+            self._check(self._engine, statuses, reduction.mode)
         if reduction not in self._reductions:  # it is trained along with a newer wrapper
             self._reductions.append(reduction)
             self._measure()
@@ -137,11 +136,11 @@ class Coordinator:
         lr = optimizers.total_lr(self._optimizers)
         if not self._engine:
             return Status("pass", lr=lr)
-        problem = _NEW_OPTIMIZER if self._has_new_optimizer else self._engine.problem
+        problem = _NEW_OPTIMIZER if self._has_new_optimizer else self._engine.check_pass()
         steps = sum(self._stepped.get(optimizer, 0) for optimizer in self._optimizers)
         return Status("pass", problem, lr, steps, self._engine.sampler.pop())
 
-    def _check(self, engine: Engine, statuses: Mapping[int, Status]) -> None:
+    def _check(self, engine: Engine, statuses: Mapping[int, Status], mode: str) -> None:
         """Ends the averaging if one of its assumptions has failed."""
         problem = max((status.problem for status in statuses.values()), default="")
         if problem == _NEW_OPTIMIZER:
@@ -153,7 +152,7 @@ class Coordinator:
                 "some ranks have skipped an optimizer step. All-reduce the condition to average"
             )
         elif engine.comparison.has_unlike_data(statuses):
-            if self._mode == "averaging":
+            if mode == "averaging":
                 self._say(f"the result may be worse than DDP's, because {UNLIKE_DATA}")
             else:
                 self._use_exact(UNLIKE_DATA)
@@ -170,12 +169,11 @@ class Coordinator:
         is_due = measurement.add_pass(reduction.gradient_bytes, reduction.parameters[0].is_cpu)
         is_final = measurement.passes >= MAX_PASSES
         duration = format_duration(self.cluster.cost.duration_s(reduction.gradient_bytes))
-        reason = f"an all-reduce of {reduction.gradient_bytes / 1e6:,.1f} MB takes about {duration}"
-        if self._mode == "averaging":
-            self._wait_started('the mode is "averaging"', is_final)
-        elif self._mode == "exact" or self.cluster.is_one_machine:
-            is_forced = self._mode == "exact"
-            reason = 'the mode is "exact"' if is_forced else "all ranks are on one machine"
+        reason = f"an all-reduce of the gradients takes about {duration}"
+        if reduction.mode == "averaging":
+            self._wait_started(_FORCED, is_final)
+        elif reduction.mode == "exact" or self.cluster.is_one_machine:
+            reason = reduction.find_obstacle() or "all ranks are on one machine"
             self._say(f"using exact DDP, because {reason}")
             if is_final:
                 self._wait_settled(reduction, reason)
@@ -190,10 +188,10 @@ class Coordinator:
         """Ends a measurement that has not chosen averaging."""
         self._use_exact(reason)
         # Exact DDP would keep ranks apart that have resumed from their own replicas.
-        # A communication hook may keep them apart on purpose.
+        # A program that asks for exact DDP or has its own hook may want that.
         own = "" if reduction.find_obstacle() else "".join(map(digest, reduction.parameters))
         if len(set(self.cluster.wait_gathered("the replicas", own, str))) > 1:
-            self._say("the weights of the ranks differ, so they continue from their mean")
+            self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
             optimizers.wait_equalized(self._parameters, self._stepped)
 
     def _wait_started(self, reason: str, is_final: bool) -> None:
@@ -207,7 +205,7 @@ class Coordinator:
         ] or self._reductions
         parameters = [parameter for each in trained for parameter in each.parameters]
         obstacle = max(reduction.find_obstacle() for reduction in trained)
-        if self._mode != "averaging":
+        if reason != _FORCED:
             obstacle = obstacle or optimizers.find_unmeasured(found)
         if optimizers.find_mismatch(parameters, found):  # some may be left from earlier trainings
             found = optimizers.optimizers_of(parameters, self._stepped)
@@ -234,7 +232,7 @@ class Coordinator:
 
     def _use_exact(self, reason: str) -> None:
         if self._engine:
-            self._say(f"continuing as exact DDP from the mean of the replicas, because {reason}")
+            self._say(f"continuing as exact DDP {_EQUALIZED}, because {reason}")
         else:
             self._say(f"using exact DDP, because {reason}")
         self._stop_engine()
@@ -242,9 +240,12 @@ class Coordinator:
         # Ranks that were averaged may still act on what they have seen then.
         self.watches_passes = self._summary.averaged_steps > 0
 
-    def wait_equalized(self, reduction: Reduction) -> None:
-        """Makes the replicas equal again, so that exact DDP keeps them so. Collective."""
+    def wait_equalized(self, reduction: Reduction) -> bool:
+        """Makes the replicas equal and returns True, unless averaging may resume. Collective."""
+        if self._measurement:
+            return False
         optimizers.wait_equalized(reduction.parameters, [*self._optimizers, *self._stepped])
+        return True
 
     def _stop_engine(self) -> None:
         engine, self._engine = self._engine, None

@@ -40,6 +40,8 @@ from lasgd.library.system.pacing import limit_sending_rate
 
 LINK_SHARE = 0.85
 """Rounds use this share of the link, so that no queue delays the program's own collectives."""
+MAX_PASSES_PER_STEP = 256
+"""More passes than any usual accumulation suggest that the program updates its weights by hand."""
 IDLE_S = 10.0
 IDLE_STEPS = 4
 """Rounds pause when there was no step for this long, and for the time of this many steps."""
@@ -79,14 +81,17 @@ class Engine:
             lambda: any(each.expects_pass for each in reductions),
         )
         self._context = workers.context
+        self._passes_since_step = 0
         self._stepped = threading.Condition()
         self._stepped_s = time.perf_counter()
         self._context.interval_callbacks.append(self._wait_while_idle)
         workers.sync.wait_synchronized()
 
-    @property
-    def problem(self) -> str:
-        """Why the rounds have ended, or "" while they continue."""
+    def check_pass(self) -> str:
+        """Counts a pass. Returns why the replicas are no longer being averaged, or ""."""
+        self._passes_since_step += 1
+        if self._passes_since_step > MAX_PASSES_PER_STEP:
+            return f"no optimizer has stepped in {MAX_PASSES_PER_STEP} backward passes"
         if self._context.lifecycle.failure or self._context.run_state.end:
             return f"averaging has stopped ({self._context.lifecycle.failure or 'on request'})"
         return ""
@@ -110,6 +115,7 @@ class Engine:
     def _after_step(self, skipped: int) -> None:
         self._workers.after_step(skipped)
         self.sampler.add()
+        self._passes_since_step = 0
         self._resume_rounds(time.perf_counter())
 
     def _resume_rounds(self, now_s: float) -> None:

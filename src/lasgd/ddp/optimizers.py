@@ -27,7 +27,7 @@ def find_instances() -> tuple[set[Optimizer], bool]:
         if issubclass(kind, Optimizer) and "param_groups" in vars(instance):
             optimizers.add(instance)
         elif issubclass(kind, torch.GradScaler):
-            has_scaler |= instance.is_enabled()
+            has_scaler |= getattr(instance, "_enabled", False)
     return optimizers, has_scaler
 
 

@@ -6,7 +6,7 @@ Until averaging begins, DDP has no communication hook, so its results are bit-id
 from __future__ import annotations
 
 import weakref
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -17,22 +17,12 @@ from torch.futures import Future
 from torch.utils.hooks import RemovableHandle
 
 
-class PassObserver(Protocol):
-    """What a wrapper needs of the `Coordinator`, which documents it."""
-
-    watches_passes: bool
-    has_scaler: bool
-
-    def begin_forward(self, reduced_bytes: int) -> None: ...  # noqa: D102
-    def wait_pass(self, reduction: Reduction) -> None: ...  # noqa: D102
-    def wait_equalized(self, reduction: Reduction) -> None: ...  # noqa: D102
-    def allow_uneven_inputs(self) -> None: ...  # noqa: D102
-
-
 class Reduction:
     """The hooks of one wrapper. It refers to the wrapper weakly, so that this can be freed."""
 
-    def __init__(self, wrapper: Any, coordinator: PassObserver):
+    def __init__(self, wrapper: Any, mode: str, coordinator: Any):
+        """Reports the passes of `wrapper` to a `Coordinator`."""
+        self.mode = mode
         self.coordinator = coordinator
         self.node_group: Any = None
         """The process group of this node while the coordinator averages this wrapper, else None."""
@@ -54,6 +44,8 @@ class Reduction:
 
     def find_obstacle(self) -> str:
         """Returns why this wrapper cannot be averaged, or ""."""
+        if self.mode == "exact":
+            return 'the mode is "exact"'
         if self._wrapper._get_ddp_logging_data().get("comm_hook"):
             return "the program has registered a communication hook"
         if getattr(self._wrapper, "_use_python_reducer", False):
@@ -110,8 +102,7 @@ class Reduction:
             if self.coordinator.has_scaler:
                 self._wait_overflow_shared(bucket)
         elif self._has_drifted and bucket.is_last():  # all gradients have been computed
-            self._has_drifted = False
-            self.coordinator.wait_equalized(self)
+            self._has_drifted = not self.coordinator.wait_equalized(self)
         if self._group.size() == 1:
             return noop_hook(None, bucket)
         return allreduce_hook(self._group, bucket)

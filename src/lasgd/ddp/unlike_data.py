@@ -48,7 +48,7 @@ class GradientSampler:
             self._windows.append(HostCopy(self._total.sign().char()))
             self._total.zero_()
 
-    def pop(self) -> list[int]:
+    def pop(self) -> list:
         """Returns the signs of the sums of the oldest complete window, if there is one."""
         if self._windows and self._windows[0].is_complete:
             return self._windows.popleft().wait().tolist()

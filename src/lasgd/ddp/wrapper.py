@@ -108,7 +108,7 @@ class DistributedDataParallel(TorchDDP):
             self._reduction.coordinator.allow_uneven_inputs()
         return super().join_hook(**kwargs)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> Any:
         # A copy, such as a moving average, is a plain DDP wrapper.
         return {**super().__getstate__(), "_reduction": None}
 

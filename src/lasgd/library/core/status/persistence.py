@@ -31,7 +31,7 @@ class PersistenceTest:
         if self._length > 2:
             earlier = self._vectors[0]
             norms = np.linalg.norm(vector) * np.linalg.norm(earlier)
-            cosine = np.vdot(vector, earlier) / (norms or 1)
+            cosine = float(np.vdot(vector, earlier) / (norms or 1))
             self._evidence = max(0.0, self._evidence + min(1.0, cosine / MAX_COSINE - 1))
         self._vectors.append(vector)
         return self._evidence > THRESHOLD * math.log(self._length)
