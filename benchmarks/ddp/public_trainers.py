@@ -88,10 +88,10 @@ class Timm(Trainer):
 
 
 class Trl(Trainer):
-    """TRL's SFT trains LoRA on Pythia (14 M parameters), with batch 1 and accumulation."""
+    """TRL's SFT fine-tunes Pythia (14 M parameters), with batch 1 and accumulation."""
 
-    rates = (0.001, 0.003, 0.01)
-    trained_bytes = 4 * 196_608
+    rates = (0.00003, 0.0001, 0.0003)
+    trained_bytes = 4 * 14_067_712
 
     def prepare(self):
         _download("EleutherAI/pythia-14m")
@@ -104,10 +104,9 @@ class Trl(Trainer):
 
     def command(self, lr, seed, ranks):
         options = (
-            f"--model_name_or_path EleutherAI/pythia-14m --use_peft --learning_rate {lr} "
+            f"--model_name_or_path EleutherAI/pythia-14m --dtype float32 --learning_rate {lr} "
             f"--per_device_train_batch_size 1 --gradient_accumulation_steps {4 // ranks} "
-            "--lora_target_modules all-linear --dtype float32 "
-            "--max_steps 150 --eval_strategy steps --eval_steps 150 --use_cpu --bf16 False "
+            "--max_steps 100 --eval_strategy steps --eval_steps 100 --use_cpu --bf16 False "
             f"--report_to none --seed {seed} --output_dir output"
         )
         return ["-m", "trl.scripts.sft", "--dataset_name", self.assets / "data", *options.split()]
@@ -115,6 +114,17 @@ class Trl(Trainer):
     def result(self, folder):
         state = json.loads(next(folder.glob("output/*/trainer_state.json")).read_text())
         return state["log_history"][-1]["eval_loss"]
+
+
+class TrlLora(Trl):
+    """The same with LoRA. Its links are so slow that TRL's own collectives nearly fill them."""
+
+    rates = (0.0003, 0.0006, 0.0012)
+    trained_bytes = 4 * 196_608
+
+    def command(self, lr, seed, ranks):
+        options = ["--use_peft", "--lora_target_modules", "all-linear"]
+        return super().command(lr, seed, ranks) + options
 
 
 class Lightning(Trainer):
@@ -168,4 +178,10 @@ def _download(model: str) -> None:
     snapshot_download(model, allow_patterns=["*.json", "*.txt", "model.safetensors"])
 
 
-TRAINERS = {"timm": Timm, "trl": Trl, "lightning": Lightning, "diffusers": Diffusers}
+TRAINERS = {
+    "timm": Timm,
+    "trl": Trl,
+    "trl-lora": TrlLora,
+    "lightning": Lightning,
+    "diffusers": Diffusers,
+}

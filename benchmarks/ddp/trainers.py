@@ -114,7 +114,8 @@ def has_quality(runs, references) -> bool:
 
 def compare(what: str, runs, references, min_speed: float) -> Iterator[Bar]:
     quality = speed = None
-    if len(runs) == len(SEEDS):
+    what += f", {len(runs)} of {len(SEEDS)} seeds"
+    if runs:
         quality = has_quality(runs, references)
         speed = mean(references, "training_s") / mean(runs, "training_s")
     yield Bar(f"{what}: DDP's quality", quality)

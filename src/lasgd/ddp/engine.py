@@ -12,12 +12,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lasgd.ddp.cluster import Cluster
+from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.messages import report
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.unlike_data import GradientComparison, GradientSampler
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.network.sockets import parse_address
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.gloo_transport import GlooTransport
 from lasgd.library.communication.transport.peers import Peers
@@ -36,10 +36,7 @@ from lasgd.library.runtime.optimizer.optimizer_hooks import (
 )
 from lasgd.library.runtime.run_plan import RunArguments, RunPlan
 from lasgd.library.runtime.workers import RankWorkers
-from lasgd.library.system.pacing import limit_sending_rate
 
-LINK_SHARE = 0.85
-"""Rounds use this share of the link, so that no queue delays the program's own collectives."""
 MAX_PASSES_PER_STEP = 256
 """More passes than any usual accumulation suggest that the program updates its weights by hand."""
 IDLE_S = 10.0
@@ -62,11 +59,7 @@ class Engine:
         cluster.wait_broadcast([slot.tensor() for slot in slots], "the weights")
         peers = cluster.wait_new_peers()
         plan = _wait_plan(cluster, peers, model, optimizers)
-        if not cluster.is_fast:
-            # A ring all-reduce sends every byte almost twice.
-            link_bytes_per_s = cluster.cost.bytes_per_s * 2 * (1 - 1 / peers.world_size)
-            addresses = [parse_address(contact.address) for contact in peers.contacts]
-            limit_sending_rate(addresses, LINK_SHARE * link_bytes_per_s / (len(cluster.nodes) - 1))
+        self._link_share = LinkShare(cluster, peers)
 
         self.sampler = GradientSampler([each for each in model.parameters() if each.requires_grad])
         self.comparison = GradientComparison(cluster.leaders)
@@ -115,6 +108,8 @@ class Engine:
     def _after_step(self, skipped: int) -> None:
         self._workers.after_step(skipped)
         self.sampler.add()
+        if self._context.counters.local_steps.bit_count() == 1:  # after 1, 2, 4, ... steps
+            self._link_share.update()
         self._passes_since_step = 0
         self._resume_rounds(time.perf_counter())
 

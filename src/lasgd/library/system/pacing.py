@@ -20,6 +20,8 @@ def limit_sending_rate(addresses: Container[tuple[str, int]], bytes_per_s: float
     Accepted connections inherit the limit of their listening socket. Has no effect outside Linux.
     """
     for entry in psutil.Process().net_connections("tcp") if host.IS_LINUX else ():
-        if entry.laddr in addresses or entry.raddr in addresses:
+        ends = filter(None, (entry.laddr, entry.raddr))
+        # A dual-stack socket reports an IPv4 address with this prefix.
+        if any((ip.removeprefix("::ffff:"), port) in addresses for ip, port in ends):
             with contextlib.suppress(OSError), borrow(entry.fd) as connection:
                 connection.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, int(bytes_per_s))
