@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 
-from shared import ablation_tables, research_blocks, user_blocks
+from shared import ablation_tables, ddp_blocks, research_blocks, user_blocks
 from shared.markdown import table
 from shared.reporting import FOLDER, Result, read_results
 
@@ -35,6 +35,8 @@ def run_cards(results: Mapping[str, Result]) -> str:
 BLOCKS = {
     "ablation_table": lambda results: table(ablation_tables.ablation_rows(results)),
     "converged": research_blocks.converged,
+    "ddp_overhead": ddp_blocks.overhead,
+    "ddp_trainers": ddp_blocks.trainers,
     "default_headline": research_blocks.default_headline,
     "faults": user_blocks.faults,
     "optimizer_rules": ablation_tables.optimizer_rules,

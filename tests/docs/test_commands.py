@@ -60,6 +60,9 @@ def check_torchrun(arguments: list[str]) -> None:
         if parsed.training_script != "train.py":  # the reader's own
             check_script([parsed.training_script, *parsed.training_script_args])
         return
+    if parsed.training_script == "lasgd.ddp":
+        assert parsed.training_script_args[0] in ("train.py", "-m")
+        return
     assert parsed.training_script == "lasgd"
     assert "--out" in parsed.training_script_args  # all ranks need the same
     check_lasgd(parsed.training_script_args)
@@ -118,7 +121,7 @@ def test_every_page_with_a_multi_host_command_sets_the_secret():
     multi_host = {
         document
         for document, _, command in COMMANDS
-        if re.search(r"--nnodes|--join \S+:\d", command)
+        if re.search(r"--nnodes|--join \S+:\d", command) and "lasgd.ddp" not in command
     }
     assert multi_host <= {
         document for document, _, command in COMMANDS if "LASGD_SECRET=" in command

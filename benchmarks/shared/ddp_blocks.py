@@ -1,0 +1,35 @@
+"""The tables on DistributedDataParallel programs in the results for users."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from statistics import fmean
+
+from shared.markdown import table
+from shared.reporting import Result, format_value
+
+
+def trainers(results: Mapping[str, Result]) -> str:
+    """Tabulates the mean over the seeds of each kind of run."""
+    groups = defaultdict(list)
+    for run in results["ddp_trainers"]["figures"]["runs"].values():
+        if run["part"] != "tuning":
+            name = run["trainer"] + (", padded" if run["part"] == "layouts" else "")
+            groups[name, run["delay"], run["method"], run["layout"]].append(run)
+    rows = [["trainer", "hosts x ranks", "method", "D", "result", "training", "whole command"]]
+    for (name, delay, method, layout), runs in sorted(groups.items()):
+        values = [run["result"] for run in runs]
+        result = f"{fmean(values):#.4g}"
+        if len(runs) > 1:
+            result += f" ({min(values):#.4g} to {max(values):#.4g})"
+        label = {"ddp": "alone" if layout == "1x1" else "DDP", "lasgd": "**lasgd**"}
+        times = [f"{fmean(run[key] for run in runs):.0f} s" for key in ("training_s", "command_s")]
+        rows.append([name, layout, label.get(method, method), str(delay or "-"), result, *times])
+    return table(rows)
+
+
+def overhead(results: Mapping[str, Result]) -> str:
+    """Tabulates the cost of the wrapper."""
+    rows = [[bar["what"], format_value(bar["value"])] for bar in results["ddp_overhead"]["bars"]]
+    return table([["what", "measured"], *rows])
