@@ -79,8 +79,10 @@ def test_other_packages_know_multi_gpu_nodes_only_through_the_role_that_attach_c
     nodes = "library.runtime.nodes."
     for name, path in MODULES.items():
         imported = {module for module in imports_of_lasgd(path) if module.startswith(nodes)}
-        allowed = "role_selection" if name == "library.api" else "role"
-        assert name.startswith(nodes) or imported <= {nodes + allowed}, name
+        allowed = {nodes + "role"}
+        if name in ("library.api", "ddp.engine"):  # the two that begin a run
+            allowed.add(nodes + "role_selection")
+        assert name.startswith(nodes) or imported <= allowed, name
 
 
 def test_the_state_that_threads_share_is_changed_only_through_its_methods():

@@ -66,7 +66,7 @@ def test_a_direction_that_appears_late_is_found():
     generator = np.random.default_rng(0)
     test = PersistenceTest()
     assert not any(map(test.add, generator.integers(-1, 2, (1000, 256))))
-    assert any(map(test.add, generator.integers(0, 2, (20, 256))))
+    assert any(map(test.add, generator.integers(0, 2, (30, 256))))  # the threshold is 21 by now
 
 
 @pytest.mark.processes

@@ -241,7 +241,8 @@ class RankWorkers:
             self.components.append(self._drift_correction)
             self._on_mean = self._drift_correction.add_drift
         elif self._plan.weighting is None and self._plan.can_weight:
-            self._on_mean = UnlikeDataWarning(self.context).add
+            round_format = self.context.run_state.round_format
+            self._on_mean = UnlikeDataWarning(self._replica, round_format, self.warn).add
 
     def _log_hyperparameters(self) -> None:
         group = self._plan.group

@@ -11,6 +11,7 @@ The checks are independent of each other:
     stall_detector.py    a rank takes no local steps
     round_warnings.py    the link is too slow, or a round is held up
     parent_watchdog.py   torchrun was killed
+    unlike_data.py       a rank's data is unlike that of the others
 
 model_inputs.py has the forward hook through which checks see the training data.
 """
