@@ -18,7 +18,7 @@ from warm_python import Python
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.smoke]
 
 PROGRAMS = str(Path(__file__).parents[1] / "support" / "ddp_programs.py")
-TIMEOUT_S = 120
+TIMEOUT_S = 240
 SLOW = "4e5"  # bytes per second, so that an all-reduce takes about ten steps
 FAST = "1e10"
 

@@ -83,7 +83,7 @@ def plain():
 def sgd_with_batch_norm():
     torch.manual_seed(RANK)  # DDP begins with the weights of rank 0
     module = mlp().insert(1, nn.BatchNorm1d(96))
-    return Training(module, 600, lambda p, lr: torch.optim.SGD(p, lr, 0.9), lr=0.3).run()
+    return Training(module, 1200, lambda p, lr: torch.optim.SGD(p, lr, 0.9), lr=0.3).run()
 
 
 def accumulation_clipping_and_moving_average():
@@ -271,7 +271,7 @@ def uneven_inputs():
 
 
 def unlike_data():
-    training = Training(steps=1000)
+    training = Training(mlp(width=128), steps=2000)  # long enough to converge with any seed
 
     def closure():
         time.sleep(STEP_S * (training.schedule.last_epoch < 100))
