@@ -89,3 +89,13 @@ def test_a_rank_that_the_program_starts_gets_the_class_too(tmp_path):
     command = [sys.executable, "-m", "lasgd.ddp", "parent.py"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
     assert output == "lasgd.ddp.wrapper\n"
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("program", [["missing.py"], ["-m", "missing.train"]])
+def test_a_missing_program_is_reported_in_one_line(tmp_path, program):
+    command = [sys.executable, "-m", "lasgd.ddp", *program]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 1
+    (line,) = done.stderr.splitlines()
+    assert "does not exist" in line

@@ -9,6 +9,7 @@ LASGD_DDP_TIMEOUT_S is the time after which a rank that does not respond ends th
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import runpy
 import sys
@@ -44,6 +45,9 @@ def _run(arguments: list[str]) -> None:
         case [option, *rest] if option.startswith("--local") and rest:
             _run([*rest, option])  # torch.distributed.launch puts --local-rank=N first
         case ["-m", module, *_]:
+            # Looking for a submodule would import its package before `sys.argv` is set.
+            if importlib.util.find_spec(module.partition(".")[0]) is None:
+                sys.exit(f"lasgd: the module {module} does not exist. Install it on this machine")
             sys.argv = arguments[1:]
             runpy.run_module(module, run_name="__main__", alter_sys=True)
         case [script, *_]:

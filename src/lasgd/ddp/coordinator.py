@@ -180,7 +180,7 @@ class Coordinator:
         elif is_due:
             vote = measurement.favors_averaging()
             if all(self.cluster.wait_gathered("the choice", vote, bool)):
-                self._wait_started(f"{reason}, which would dominate a step", is_final)
+                self._wait_started(f"{reason}, a large part of an exact step", is_final)
             elif is_final:
                 self._wait_settled(reduction, f"{reason}, so averaging would save little")
 
@@ -202,7 +202,9 @@ class Coordinator:
         # A wrapper without an optimizer, such as a teacher, stays as it is.
         trained = [
             each for each in self._reductions if optimizers.optimizers_of(each.parameters, found)
-        ] or self._reductions
+        ]
+        if not trained:  # the missing optimizers are then reported as a mismatch
+            trained = self._reductions
         parameters = [parameter for each in trained for parameter in each.parameters]
         obstacle = max(reduction.find_obstacle() for reduction in trained)
         if reason != _FORCED:
@@ -214,6 +216,7 @@ class Coordinator:
 
         own = (obstacle, mismatch, has_scaler)
         rows = self.cluster.wait_gathered("the program", own, tuple[str, str, bool])
+        # The maximum is empty or False only if it is so on all ranks.
         obstacle, mismatch, self.has_scaler = map(max, zip(*rows, strict=True))
         if obstacle or (mismatch and is_final):
             self._use_exact(obstacle or mismatch)

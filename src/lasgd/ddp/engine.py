@@ -69,9 +69,9 @@ class Engine:
             optimizers,
             self._before_step,
             self._after_step,
-            False,
-            workers.write_monitor,
-            lambda: any(each.expects_pass for each in reductions),
+            averages_gradients=False,
+            writes=workers.write_monitor,
+            expects_backward=lambda: any(each.expects_pass for each in reductions),
         )
         self._context = workers.context
         self._passes_since_step = 0
@@ -152,7 +152,10 @@ def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optim
 def _wait_plan(
     cluster: Cluster, peers: Peers, model: nn.Module, optimizers: Sequence[Optimizer]
 ) -> RunPlan:
-    uses_gloo = cluster.is_fast and len({contact.gloo_build for contact in peers.contacts}) == 1
+    has_one_build = len({contact.gloo_build for contact in peers.contacts}) == 1
+    allows_gloo = AveragingConfig().transport != "zeromq"  # which LASGD_TRANSPORT may demand
+    vote = cluster.is_fast and has_one_build and allows_gloo
+    uses_gloo = all(cluster.wait_gathered("the transport", vote, bool))
     connect = GlooTransport if uses_gloo else lambda peers, _: ZmqTransport(peers)
     # A rank may pause for any time, as under DDP. The watchdog notices one that is lost.
     config = AveragingConfig(transport=connect, lighthouse=None, start_timeout_s=MAX_TIMEOUT_S)
