@@ -25,6 +25,7 @@ from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.library.core.run_state.run_budget import UNLIMITED_SAMPLES
 from lasgd.library.core.tensors.flat_layout import FlatLayout
+from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
 from lasgd.library.planning import wait_plan
 from lasgd.library.run_files import RunFiles
 from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
@@ -39,6 +40,10 @@ from lasgd.library.runtime.workers import RankWorkers
 
 MAX_PASSES_PER_STEP = 256
 """More passes than any usual accumulation suggest that the program updates its weights by hand."""
+SGD_STEP_RATIO = 0.8
+"""With n nodes, SGD's outer momentum is at most 1 - SGD_STEP_RATIO / n. A local step is then about
+1 / n of DDP's, like its batch. More momentum would only delay the updates, which harms short runs.
+Source: K. Chen, Q. Huo, blockwise model-update filtering (ICASSP 2016), where it is 1 - 1 / n."""
 IDLE_S = 10.0
 IDLE_STEPS = 4
 """Rounds pause when there was no step for this long, and for the time of this many steps."""
@@ -175,4 +180,8 @@ def _wait_plan(
         config=config,
     )
     plan = wait_plan(arguments, role, group, RunFiles(()))
+    max_momentum = 1 - SGD_STEP_RATIO / len(cluster.nodes)
+    if Rule.SGD in map(rule_of, optimizers) and plan.algorithm.outer_momentum > max_momentum:
+        settings = {"outer_momentum": max_momentum, "boost": plan.algorithm.boost}
+        plan = replace(plan, algorithm=registry.find("lasgd", settings))
     return replace(plan, warn=report, node_sizes={node[0]: len(node) for node in cluster.nodes})
