@@ -60,8 +60,7 @@ wheel:
 # Next to a CPU build of PyTorch, these can be imported only with tests/cpu_torchvision, so they get their own folder.
 .venv/vision: constraints.txt | .venv/installed-dev
 	@rm -rf $@
-	@$(PIP_INSTALL) --no-deps --target $@ timm torchvision \
-	ultralytics ultralytics-thop opencv-python-headless polars polars-runtime-32
+	@$(PIP_INSTALL) --no-deps --target $@ timm torchvision
 
 # Installs the extra that the target names, again whenever the requirements change. All of them include `train`.
 .venv/installed-%: pyproject.toml constraints.txt

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shared import converged_results, paper_report, paper_setups, same_command_results
+from shared import converged_results, paper_report, paper_setups
 from shared.development_speedups import speedups_by_mix
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.paper_report import STYLES, PaperResults
@@ -20,45 +20,6 @@ from shared.reporting import read_results
 
 Measurements = Mapping[str, Any]
 """The `figures` of a stored result."""
-
-# Unchanged programs
-
-MACHINES = {
-    "1+1/3": {"label": "a second machine at a third of the speed", "color": GREEN, "marker": "^"},
-    "1+1": {"label": "two equal machines", "color": ORANGE, "marker": "o"},
-    "1+1+1+1": {"label": "four equal machines", "color": BLUE, "marker": "s"},
-}
-
-
-def same_command_data(measurements: Measurements) -> dict[str, dict[str, list[float]]]:
-    """Returns the speedup and the improvement of the result in percent, by program and machines."""
-    data: dict[str, dict[str, list[float]]] = {}
-    for each in same_command_results.comparisons(measurements):
-        if each.condition in MACHINES:
-            values = [round(each.speedup, 3), round(-each.worse_percent, 3)]
-            data.setdefault(each.entry["title"].replace("`", ""), {})[each.condition] = values
-    return data
-
-
-def draw_same_command(data: Mapping[str, Any], path: Path) -> None:
-    """Plots one row per program, with its speedups on the left and its results on the right."""
-    figure, panels = pyplot().subplots(1, 2, sharey=True, figsize=(10.4, 4.4), layout="constrained")
-    programs = sorted(data, key=str.lower, reverse=True)
-    for column, axes in enumerate(panels):
-        for condition, style in MACHINES.items():
-            rows = [row for row, program in enumerate(programs) if condition in data[program]]
-            values = [data[programs[row]][condition][column] for row in rows]
-            axes.plot(values, rows, linestyle="", markersize=7, alpha=0.85, **style)
-        axes.grid(True)
-    speed, result = panels
-    speed.set_yticks(range(len(programs)), programs)
-    speed.set(title="Sooner?", xlabel="times as fast as one machine", xlim=(1, 4))
-    result.set(title="As good?", xlabel="% worse (left) or better (right) than one machine")
-    result.axvline(0, color=GREY, linewidth=1)
-    legend = speed.get_legend_handles_labels()
-    figure.legend(*legend, loc="outside upper right", ncols=len(MACHINES), frameon=False)
-    save(figure, path, data)
-
 
 # Scripts that call `attach`
 
@@ -170,7 +131,6 @@ FIGURES = {
         "converged", lambda stored: converged_results.curves(stored["runs"]), draw_converged
     ),
     "paper_claim": Figure("paper_claim", paper_claim_data, paper_report.draw),
-    "same_command": Figure("same_command", same_command_data, draw_same_command),
     "speedup": Figure(
         "development_set", lambda stored: speedups_by_mix(stored["runs"]), draw_speedup
     ),

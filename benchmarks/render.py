@@ -47,7 +47,6 @@ BLOCKS = {
     "paper_headline": research_blocks.paper_headline,
     "rival": research_blocks.rival,
     "run_cards": run_cards,
-    "same_command": user_blocks.same_command,
     "shard_weighting": user_blocks.shard_weighting,
     "single_machine": research_blocks.single_machine,
 }

@@ -1,13 +1,13 @@
 """Fine-tunes SmolLM2-135M-Instruct with LoRA and TRL to describe the functions of Python's standard
 library.
 
-It is an ordinary single-process program, which `lasgd run` starts on several machines:
+TRL uses DistributedDataParallel when `lasgd run` starts this program on several machines:
 
 lasgd run --machines 2 -- python finetune_lora.py
     saves the adapter to smollm-lora/ on this machine
 lasgd run --join INVITATION -- python finetune_lora.py
 
-Repeat the same commands to resume. See docs/how-to/unchanged-programs.md.
+Repeat the same commands to resume. See docs/how-to/lasgd-run.md.
 """
 
 import argparse
@@ -64,6 +64,7 @@ trainer = SFTTrainer(
         logging_steps=5,
         save_steps=20,
         save_total_limit=2,
+        save_on_each_node=True,  # the machines share no folder from which to resume
         use_cpu=not torch.cuda.is_available(),
         bf16=torch.cuda.is_available() and torch.cuda.is_bf16_supported(),
         report_to="none",

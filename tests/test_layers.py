@@ -166,8 +166,6 @@ def test_nothing_that_ranks_decide_reads_the_wall_clock():
     ]
     # These show a time to the user, or order the failures of one machine's processes.
     assert readers == [
-        "launcher.instrumentation.bootstrap.sitecustomize",
-        "launcher.processes.notices",
         "launcher.processes.rank_process",
         "launcher.processes.supervisor",
     ]

@@ -1,4 +1,4 @@
-"""Runs a command under torchrun on emulated hosts, each with one core and its own folder."""
+"""Runs a command on emulated hosts, each with one core and its own folder."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from lasgd.emulation.cluster.links import Link
@@ -19,6 +19,13 @@ PROGRAMS = Path(__file__).resolve().parent / "programs"
 UNLIMITED = Link(12.5e9, 12.5e9)
 """100 Gbit/s, which is more than these hosts can send."""
 TIMEOUT_S = 3600.0
+PORT = 29600
+SECRET = {"LASGD_SECRET": os.urandom(16).hex()}
+_FIREWALL = """table ip firewall {
+    chain inbound {
+        type filter hook input priority 0; iifname != lo ct state new tcp dport != %d drop;
+    }
+}"""
 
 
 @dataclass(frozen=True)
@@ -48,6 +55,21 @@ def link_for(delay_steps: float, step_s: float, trained_bytes: int, ranks: int =
     return Link(rate, rate)
 
 
+@contextmanager
+def behind_nat(hosts: int, link: Link, port: int = PORT) -> Iterator[ShapedNetwork]:
+    """Yields hosts of which the first accepts connections only on `port`, and the others none."""
+    with ShapedNetwork(hosts, [link] + [replace(link, has_nat=True)] * (hosts - 1)) as network:
+        subprocess.run([*network.command_prefix(0), "nft", _FIREWALL % port], check=True)
+        yield network
+
+
+def lasgd_run(network: ShapedNetwork, host: int) -> list[str]:
+    """Returns Python's arguments for the launcher of one host, which also needs `SECRET`."""
+    if host == 0:
+        return ["-m", "lasgd", "run", f"--machines={network.world_size}"]
+    return ["-m", "lasgd", "run", f"--join={network.rank_address(0)}:{PORT}"]
+
+
 def run_on_hosts(
     method: str,
     command: Sequence[object],
@@ -56,22 +78,28 @@ def run_on_hosts(
     layout: tuple[int, int] = (2, 1),
     variables: Mapping[str, str] | None = None,
 ) -> Outcome:
-    """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each."""
+    """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each.
+
+    The method "run" uses `lasgd run` on hosts `behind_nat`, and the others use torchrun.
+    """
     hosts, local_ranks = layout
     folders = [folder / str(host) for host in range(hosts)]
-    with ShapedNetwork(hosts, [link] * hosts) as network, ExitStack() as cleanup:
+    links = behind_nat(hosts, link) if method == "run" else ShapedNetwork(hosts, [link] * hosts)
+    with links as network, ExitStack() as cleanup:
         begin_s = time.perf_counter()
         processes = []
         for host, own_folder in enumerate(folders):
             own_folder.mkdir(parents=True)
             words = [*network.command_prefix(host), "taskset", "-c", host % os.cpu_count()]
             words.append(sys.executable)
-            if layout != (1, 1):
+            if method == "run":
+                words += [*lasgd_run(network, host), "--ranks", local_ranks]
+            elif layout != (1, 1):
                 words += ["-m", "torch.distributed.run", "--nnodes", hosts, "--node-rank", host]
                 words += ["--nproc-per-node", local_ranks, "--master-addr", network.rank_address(0)]
             words += [PROGRAMS / "timed.py", method, *command]
             environment = {**os.environ, **network.environment(host), **(variables or {})}
-            environment.update(OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="")
+            environment.update(SECRET, OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="")
             log = cleanup.enter_context((own_folder / "log").open("w"))
             process = subprocess.Popen(
                 list(map(str, words)), cwd=own_folder, env=environment, stdout=log, stderr=log

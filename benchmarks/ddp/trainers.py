@@ -3,7 +3,9 @@
 The reference is the same command under plain DDP on an unlimited link, with the learning rate that
 is best for it. D is the duration of an fp32 all-reduce on the link, in steps of the reference.
 
-    links     lasgd at D = 10 and 100, each seed directly after its reference
+    links     lasgd at D = 10 and 100, each seed directly after its reference. The last seed also
+              runs at D = 10 through `lasgd run`, with NAT and only one open port
+    relay     three hosts at D = 10, under torchrun and through `lasgd run`. Two share a core
     alone     one machine with the joint batch
     hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10
     layouts   four hosts, and two hosts with two ranks each. Only these steps are padded by a sleep
@@ -77,6 +79,12 @@ class Experiment:
             reference = self.run("links", "ddp", seed=seed)
             for delay in DELAYS:
                 self.run("links", "lasgd", delay, seed, reference=reference)
+                if delay == DELAYS[0] and seed == SEEDS[-1]:
+                    self.run("launcher", "run", delay, seed, reference=reference)
+
+    def relay(self, seeds):
+        for method in ("lasgd", "run") if self.name == WITH_LAYOUTS else ():
+            self.run("relay", method, DELAYS[0], layout=(3, 1), reference=self.run("links", "ddp"))
 
     def alone(self, seeds):
         self.run("alone", "ddp", layout=(1, 1))
@@ -87,7 +95,7 @@ class Experiment:
 
     def layouts(self, seeds):
         for seed in seeds if self.name == WITH_LAYOUTS else ():
-            reference = self.run("layouts", "ddp", seed=seed, layout=LAYOUTS[0])
+            reference = self.run("layouts", "ddp", layout=LAYOUTS[0])
             for layout in LAYOUTS:
                 self.run("layouts", "lasgd", DELAYS[0], seed, layout, reference=reference)
 
@@ -112,12 +120,13 @@ def has_quality(runs, references) -> bool:
     return sign * mean(runs, "result") <= max(worst, tolerated)
 
 
-def compare(what: str, runs, references, min_speed: float) -> Iterator[Bar]:
+def compare(what: str, runs, references, min_speed: float, timed=None) -> Iterator[Bar]:
+    """Yields the bars of `runs`. The speed is relative to `timed`, or else to `references`."""
     quality = speed = None
     what += f", {len(runs)} of {len(SEEDS)} seeds"
     if runs:
         quality = has_quality(runs, references)
-        speed = mean(references, "training_s") / mean(runs, "training_s")
+        speed = mean(timed or references, "training_s") / mean(runs, "training_s")
     yield Bar(f"{what}: DDP's quality", quality)
     yield Bar(f"{what}: speed relative to DDP on an unlimited link", speed, at_least=min_speed)
 
@@ -134,17 +143,26 @@ def bars(runs: Runs) -> Iterator[Bar]:
             good_s = [run["training_s"] for run in hooks if has_quality([run], references)]
             is_sooner = all(mean(ours, "training_s") < other_s for other_s in good_s)
             yield Bar(f"{name}: sooner than every hook that has DDP's quality", is_sooner)
-    references = select(runs, part="layouts", method="ddp")
+        for run in select(runs, trainer=name, method="run"):
+            settings = {key: run[key] for key in ("trainer", "delay", "layout", "seed")}
+            torchrun = select(runs, method="lasgd", **settings)
+            what = f"{name}, lasgd run on {run['layout']}"
+            yield Bar(f"{what}: the same quality", has_quality([run], torchrun + ours))
+            speed = mean(torchrun, "training_s") / run["training_s"]
+            yield Bar(f"{what}: speed relative to torchrun", speed, at_least=0.9)
+    padded = select(runs, part="layouts", method="ddp")
+    # DDP draws the same joint batches with any number of ranks.
+    references = select(runs, trainer=WITH_LAYOUTS, part="links", method="ddp")
     for hosts, ranks in LAYOUTS:
         ours = select(runs, part="layouts", method="lasgd", layout=f"{hosts}x{ranks}")
-        yield from compare(f"{hosts} hosts of {ranks}, padded", ours, references, 0.9)
+        yield from compare(f"{hosts} hosts of {ranks}, padded", ours, references, 0.9, padded)
     ours = select(runs, method="lasgd")
     alarms = [run for run in ours if "exact DDP" in " ".join(run["messages"])]
     yield Bar(f"false alarms in {len(ours)} runs", len(alarms), at_most=0)
 
 
 def main() -> int:
-    parts = ["links", "alone", "hooks", "layouts"]
+    parts = ["links", "alone", "hooks", "layouts", "relay"]
     parser = make_parser(NAME, __doc__)
     add_options(parser)
     parser.add_argument("work", type=Path)

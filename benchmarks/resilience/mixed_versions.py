@@ -40,7 +40,7 @@ class Machine(NamedTuple):
 def train(machines: Sequence[Machine]) -> list[dict[str, Any]]:
     """Runs `lasgd run` on each machine, of which the first hosts the run.
 
-    Returns the results of those that have stored one, which a helper does not.
+    Returns the results that they have stored.
     """
     invitation = machines[0].folder / "invitation"
     options = ["--machines", len(machines), "--host", "127.0.0.1", "--port", 0]
@@ -57,7 +57,7 @@ def train(machines: Sequence[Machine]) -> list[dict[str, Any]]:
             if process.wait(deadline_s - time.monotonic()) != 0:
                 raise RuntimeError((machine.folder / "output.txt").read_text(encoding="utf-8"))
     paths = [machine.folder / "result.json" for machine in machines]
-    return [json.loads(path.read_bytes()) for path in paths if path.exists()]
+    return [json.loads(path.read_bytes()) for path in paths]
 
 
 def _start(machine: Machine, options: Sequence[object], stack: ExitStack) -> subprocess.Popen:
@@ -67,7 +67,7 @@ def _start(machine: Machine, options: Sequence[object], stack: ExitStack) -> sub
         "OMP_NUM_THREADS": "1",
         "XDG_CACHE_HOME": str(machine.folder / "cache"),
     }
-    command = [machine.python, "-m", "lasgd", "run", *options, *machine.arguments]
+    command = [machine.python, "-m", "lasgd", "run", "--elastic", *options, *machine.arguments]
     with open(machine.folder / "output.txt", "wb") as output:
         process = subprocess.Popen(
             list(map(str, command)),
@@ -96,18 +96,6 @@ def compare(report: Report, name: str, mixed: list[Machine], folder: Path) -> li
     ratio = results[0]["loss"] / reference["loss"]
     report.add(Bar(f"{name}: loss relative to equal versions", ratio, at_most=MAX_LOSS_RATIO))
     return results
-
-
-def measure_unchanged(report: Report, pythons: Sequence[str], folder: Path) -> None:
-    """Compares an unchanged program that the second of `pythons` helps with one that is alone."""
-    program = [PROGRAMS / "unchanged.py", EPOCHS]
-    [alone] = train([Machine(pythons[0], folder / "alone", program)])
-    machines = [Machine(each, folder / str(index), program) for index, each in enumerate(pythons)]
-    helped = train(machines)[0]
-    report.figures["unchanged program"] = {"helped": helped, "alone": alone}
-    report.add(Bar("unchanged program: the helper's share", 1 - helped["share"], at_least=0.1))
-    ratio = helped["loss"] / alone["loss"]
-    report.add(Bar("unchanged program: loss relative to alone", ratio, at_most=MAX_LOSS_RATIO))
 
 
 def check_resumed(
@@ -154,7 +142,6 @@ def main() -> int:
 
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        measure_unchanged(report, [sys.executable, other], folder)
         if not arguments.quick:
             measure_attached(report, "fp32", [sys.executable, other], folder)
             measure_attached(report, "sparse", [other, sys.executable], folder)

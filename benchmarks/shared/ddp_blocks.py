@@ -24,6 +24,7 @@ def trainers(results: Mapping[str, Result]) -> str:
         if len(runs) > 1:
             result += f" ({min(values):#.4g} to {max(values):#.4g})"
         label = {"ddp": "alone" if layout == "1x1" else "DDP", "lasgd": "**lasgd**"}
+        label["run"] = "**lasgd run**, relayed"
         times = [f"{fmean(run[key] for run in runs):.0f} s" for key in ("training_s", "command_s")]
         rows.append([name, layout, label.get(method, method), str(delay or "-"), result, *times])
     return table(rows)

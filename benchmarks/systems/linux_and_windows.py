@@ -3,7 +3,7 @@
 The Windows machine is Windows' own CPython and PyTorch under Wine, on the same host. Install it
 with `python tests/support/wine.py install`. Nothing here is timed.
 
-    python benchmarks/systems/linux_and_windows.py [--unchanged]
+    python benchmarks/systems/linux_and_windows.py [--ddp]
 """
 
 from __future__ import annotations
@@ -29,10 +29,9 @@ MAX_LOSS_PERCENT = 3
 PLATFORMS = {"Linux": "linux", "Windows": "win32"}
 MIXED_PAIRS = (("Linux", "Windows"), ("Windows", "Linux"))
 CASES = {
-    "dense rounds": ["attached.py", "--wire=fp32"],
-    "sparse rounds": ["attached.py", "--wire=sparse"],
+    "dense rounds": ["--elastic", "attached.py", "--wire=fp32"],
+    "sparse rounds": ["--elastic", "attached.py", "--wire=sparse"],
 }
-MIN_HELPER_PERCENT = 30
 
 
 def machine_folder(folder: Path, system: str, index: int) -> Path:
@@ -65,7 +64,8 @@ def wait_outcome(machines: Sequence[Machine], systems: Sequence[str]) -> dict[st
     results = [machine.result for machine in machines]
     if [result["system"] for result in results] != [PLATFORMS[system] for system in systems]:
         raise RuntimeError(f"the programs did not run on {systems}: {results}")
-    return {"is_identical": have_same_weights(machines), "results": results}
+    messages = re.findall("lasgd: (.*?)\r?\n", machines[0].output)
+    return {"is_identical": have_same_weights(machines), "results": results, "messages": messages}
 
 
 def train(folder: Path, systems: Sequence[str], program: Sequence[str]) -> dict[str, Any]:
@@ -74,49 +74,6 @@ def train(folder: Path, systems: Sequence[str], program: Sequence[str]) -> dict[
     environment = {} if "Windows" in systems else {"LASGD_TRANSPORT": "zeromq"}
     with Cluster(folder, environment) as cluster:
         return wait_outcome(start_pair(cluster, folder, systems, program), systems)
-
-
-def compare_unchanged(report: Report, folder: Path, options: Sequence[str]) -> None:
-    """Trains an unchanged program on all three pairs of systems, and adds its bars."""
-    runs = report.figures["unchanged program"] = {}
-    for systems in (("Linux", "Linux"), *MIXED_PAIRS):
-        name = " and ".join(systems)
-        with Cluster(folder / name) as cluster:
-            machines = start_pair(cluster, folder / name, systems, ["unchanged.py", *options])
-            for machine in machines:
-                machine.wait_succeeded()
-        notices = re.findall("lasgd: (.*?)\r?\n", machines[0].output)
-        runs[name] = machines[0].result | {"notices": notices}
-    reference, *mixed = runs.values()
-    changes = [100 * (run["loss"] / reference["loss"] - 1) for run in mixed]
-    what = "unchanged program: validation loss above that of two Linux machines"
-    extremes = min(changes), max(changes)
-    report.add(Bar(what, max(changes), at_most=MAX_LOSS_PERCENT, unit=" %", value_range=extremes))
-    # The last line ends with the helper's share, if it had one.
-    shares = [re.search(r"(\d+) %$", run["notices"][-1]) for run in mixed]
-    share = min(int(match[1]) if match else 0 for match in shares)
-    what = "unchanged program: the helper's share of the samples, with either system first"
-    report.add(Bar(what, share, at_least=MIN_HELPER_PERCENT, unit=" %"))
-
-
-def help_and_kill(folder: Path, systems: Sequence[str], options: Sequence[str]) -> bool:
-    """Kills the helper of an unchanged program. Returns whether the main program has noticed it.
-
-    Raises RuntimeError unless the helper has trained before, and the main program then succeeds.
-    """
-    # The programs step slowly for as long as these files exist, so the run outlasts the kill.
-    switches = [machine_folder(folder, name, index) / "slow" for index, name in enumerate(systems)]
-    for switch in switches:
-        switch.parent.mkdir(parents=True)
-        switch.touch()
-    with Cluster(folder) as cluster:
-        main, helper = start_pair(cluster, folder, systems, ["unchanged.py", *options])
-        helper.wait_until(lambda: helper.output.partition("helping")[2].count("a slow step") >= 10)
-        helper.kill()
-        main.wait_until(lambda: "has left" in main.output)
-        switches[0].unlink()
-        main.wait_succeeded()
-    return "which was discarded" not in main.output
 
 
 def resume_checkpoint(
@@ -137,15 +94,19 @@ def has_resumed(outcome: dict[str, Any], earlier: dict[str, Any]) -> bool:
     )
 
 
-def compare_case(report: Report, folder: Path, case: str, options: Sequence[str]) -> None:
+def compare_case(report: Report, folder: Path, case: str, program: Sequence[str]) -> None:
     """Trains one case on all three pairs of systems, and adds its bars."""
     runs = report.figures[case] = {}
     for systems in (("Linux", "Linux"), *MIXED_PAIRS):
         name = " and ".join(systems)
-        runs[name] = train(folder / name, systems, [*CASES[case], *options])
+        runs[name] = train(folder / name, systems, program)
     reference, *mixed = runs.values()
-    is_identical = all(run["is_identical"] for run in mixed)
-    report.add(Bar(f"{case}: identical final weights, with either system first", is_identical))
+    if "--elastic" in program:
+        is_identical = all(run["is_identical"] for run in mixed)
+        report.add(Bar(f"{case}: identical final weights, with either system first", is_identical))
+    else:
+        is_averaged = not any("exact" in " ".join(run["messages"]) for run in mixed)
+        report.add(Bar(f"{case}: averaged, with either system first", is_averaged))
     reference_loss = reference["results"][0]["loss"]
     changes = [100 * (run["results"][0]["loss"] / reference_loss - 1) for run in mixed]
     report.add(
@@ -161,9 +122,9 @@ def compare_case(report: Report, folder: Path, case: str, options: Sequence[str]
 
 def main() -> int:
     parser = make_parser("linux_and_windows", __doc__)
-    parser.add_argument("--unchanged", action="store_true", help="compare an unchanged program")
+    parser.add_argument("--ddp", action="store_true", help="compare a DDP program instead")
     arguments = parser.parse_args()
-    benchmark = "windows_helpers" if arguments.unchanged else "linux_and_windows"
+    benchmark = "windows_ddp" if arguments.ddp else "linux_and_windows"
     if reason := wine.unavailable_reason():
         sys.exit(reason)
     epochs = QUICK_EPOCHS if arguments.quick else EPOCHS
@@ -173,15 +134,11 @@ def main() -> int:
 
     with tempfile.TemporaryDirectory(prefix="lasgd-") as name:
         folder = Path(name)
-        if arguments.unchanged:
-            compare_unchanged(report, folder, options)
+        if arguments.ddp:
+            compare_case(report, folder, "DDP program", ["ddp_program.py", *options])
             return report.finish(result_path(benchmark, arguments))
         for case in CASES:
-            compare_case(report, folder / case, case, options)
-
-        for systems in MIXED_PAIRS:
-            what = f"{systems[1]} helps an unchanged program on {systems[0]}, until it is killed"
-            report.add(Bar(what, help_and_kill(folder / f"main {systems[0]}", systems, options)))
+            compare_case(report, folder / case, case, [*CASES[case], *options])
 
         longer = [*CASES["dense rounds"], *options, f"--epochs={2 * epochs}"]
         for writer, reader in MIXED_PAIRS:

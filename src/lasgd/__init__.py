@@ -4,7 +4,7 @@ Each package imports only from those above it:
 
     library     `attach`: the algorithms, their communication, checkpoints and records
     ddp         the replacement for DistributedDataParallel, on the runtime of `attach`
-    launcher    `lasgd run`: processes, invitations, unchanged programs, and Ray Train
+    launcher    `lasgd run`: invitations, processes, SSH, and Ray Train
     emulation   slow links, stragglers and faults, for real and simulated runs
     recipe      `lasgd train`: image classification
     lab         the simulator, comparisons of algorithms, and their reports

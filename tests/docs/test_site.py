@@ -62,11 +62,11 @@ def page():
     assert not complaints
 
 
-def test_a_reader_sees_the_readme_with_its_figure_and_finds_a_method_by_searching(site, page):
+def test_a_reader_sees_the_readme_and_a_figure_and_finds_a_method_by_searching(site, page):
     page.goto((site / "index.html").as_uri())
     assert page.locator("h1").inner_text().startswith("LASGD")
-    figure = page.locator("img[src$='same_command.svg']")
-    assert figure.evaluate("image => image.naturalWidth") > 0
+    page.goto(next(site.rglob("users.html")).as_uri())
+    assert page.locator("img[src$='speedup.svg']").evaluate("image => image.naturalWidth") > 0
 
     page.keyboard.press("Control+k")
     page.get_by_role("combobox").fill("mean_weights")

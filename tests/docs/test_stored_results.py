@@ -13,8 +13,6 @@ RESULTS = read_results()
 
 
 def figure_data(name):
-    if name == "two_machines":  # which its benchmark draws
-        return RESULTS["recording"]["figures"]["transcripts"]
     figure = figures.FIGURES[name]
     return figure.select(RESULTS[figure.result]["figures"])
 

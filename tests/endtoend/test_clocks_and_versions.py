@@ -61,7 +61,7 @@ def start(tmp_path):
 
         def start(name: str, options: str, code: str = MAIN) -> Command:
             (tmp_path / name).mkdir()
-            words = ("run", *options.split(), "../loop.py")
+            words = ("run", "--elastic", *options.split(), "../loop.py")
             place = {"cwd": tmp_path / name, "XDG_CACHE_HOME": str(tmp_path / "cache")}
             command = Command(*words, command=("-c", code), **place)
             stack.enter_context(running(command))

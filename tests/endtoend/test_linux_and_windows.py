@@ -33,8 +33,9 @@ def test_linux_resumes_the_sparse_run_that_windows_has_hosted(tmp_path):
     assert benchmark.has_resumed(resumed, earlier)
 
 
-def test_windows_helps_an_unchanged_program_until_it_is_killed(tmp_path):
-    assert benchmark.help_and_kill(tmp_path, ("Linux", "Windows"), ["--epochs=3"])
+def test_a_ddp_program_is_averaged_between_linux_and_windows(tmp_path):
+    outcome = benchmark.train(tmp_path, ("Linux", "Windows"), ["ddp_program.py", "--epochs=1"])
+    assert all(result["loss"] < 1 for result in outcome["results"])
 
 
 def test_lasgd_train_finds_the_same_images_on_both_systems_and_ends_identical(tmp_path):

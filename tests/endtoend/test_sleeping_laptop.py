@@ -57,7 +57,7 @@ class Machine:
         self.host = host
         self._offset_s = 0.0
         (host.folder / "clock").write_bytes(struct.pack("d", 0.0))
-        words = ("run", *options.split(), "../loop.py")
+        words = ("run", "--elastic", *options.split(), "../loop.py")
         self.process = host.start("-c", LAUNCHER, *words, XDG_CACHE_HOME=str(host.folder))
 
     def wait_members(self, count: int) -> None:

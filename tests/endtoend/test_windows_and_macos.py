@@ -30,35 +30,13 @@ pytestmark = [
     pytest.mark.timeout(600),
 ]
 
-HOSTING = ("--host", "127.0.0.1", "--port", "0")
+HOSTING = ("--elastic", "--host", "127.0.0.1", "--port", "0")
 
-UNCHANGED_PROGRAM = """
-import itertools, os, sys, time, torch
+FAILS_ONCE = """
+import os, sys, time
 
-def main():
-    data = torch.utils.data.TensorDataset(torch.arange(4000.0).view(-1, 4) / 4000)
-    workers = {"num_workers": 1} if sys.argv[1] == "0" else {}
-    loader = torch.utils.data.DataLoader(data, 4, shuffle=True, **workers)
-    model = torch.nn.Linear(4, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    was_helped = False
-    for [x] in itertools.chain.from_iterable(itertools.repeat(loader)):
-        model(x).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        time.sleep(0.05 * len(x))
-        if sys.argv[1] == "1":
-            torch.save(model.state_dict(), "helper.pt")
-            if os.path.exists("fail"):
-                os._exit(1)
-        elif len(x) < 4 and not was_helped:
-            was_helped = True
-            print("the main program is helped", flush=True)
-        elif os.path.exists("stop"):
-            break
-
-if __name__ == "__main__":
-    main()
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    sys.exit(3) if os.environ["RANK"] == "1" else time.sleep(600)
 """
 
 ATTACHED_PROGRAM = """
@@ -104,16 +82,11 @@ def lasgd(folder):
         shutil.rmtree(temporary)
 
 
-def test_a_second_rank_helps_an_unchanged_program_writes_no_file_and_may_fail(lasgd, folder):
-    (folder / "my program.py").write_text(UNCHANGED_PROGRAM)
-    command = (sys.executable, "my program.py", "{rank}")
-    with lasgd("run", *HOSTING, "--ranks", "2", "--", *command) as run:
-        run.wait_printed("the main program is helped")
-        (folder / "fail").touch()
-        run.wait_printed("has failed")
-        (folder / "stop").touch()
+def test_a_failure_restarts_all_ranks_of_any_command(lasgd, folder):
+    (folder / "my program.py").write_text(FAILS_ONCE)
+    with lasgd("run", "--ranks=2", "--max-restarts=1", sys.executable, "my program.py") as run:
         run.wait_exit(0)
-    assert not (folder / "helper.pt").exists()
+    assert "exited with code 3" in run.output
 
 
 def test_ctrl_c_leaves_a_checkpoint_from_which_the_same_command_resumes(lasgd, folder):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from training_runs import Command, finished, running, wait_until
+from training_runs import Command, finished, running
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -43,7 +43,7 @@ assert train(192, run="run") == 32  # it resumes
 with pytest.raises(lasgd.ConfigurationError, match="DDP baseline .* this build of PyTorch"):
     train(64, algorithm="sync_sgd", config=lasgd.AveragingConfig(ddp=True))
 os.environ.update(RANK="0", WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT="1")
-with pytest.raises(lasgd.ConfigurationError, match="`lasgd run` instead of torchrun"):
+with pytest.raises(lasgd.ConfigurationError, match="--elastic` instead of torchrun"):
     train(64)
 
 from lasgd.commands.app import main
@@ -51,24 +51,6 @@ from lasgd.commands.diagnostics.device_checks import check_devices
 
 assert main(["doctor", "--skip-devices"]) in (0, 1)
 assert [result.remedy for result in check_devices()] == [""]
-"""
-
-UNCHANGED_PROGRAM = """
-import sys, time, torch
-
-print("distributed:", torch.distributed.is_available(), flush=True)
-x = torch.randn(400, 4, generator=torch.Generator().manual_seed(0))
-loader = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(x), 4, shuffle=True)
-model = torch.nn.Linear(4, 1)
-optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-shared_steps = 0
-while shared_steps < 20 or sys.argv[1] == "helper":
-    for [x] in loader:
-        model(x).square().mean().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        time.sleep(0.01 * len(x))
-        shared_steps += len(x) < 4
 """
 
 
@@ -81,29 +63,6 @@ def test_a_rank_trains_and_resumes_alone_and_is_told_what_needs_torch_distribute
     with running(without_distributed("-c", ALONE, cwd=tmp_path)) as script:
         assert script.wait() == 0, script.err
     assert "versions:" in script.out
-
-
-def test_an_unchanged_program_trains_with_a_machine_that_has_torch_distributed(tmp_path):
-    (tmp_path / "program.py").write_text(UNCHANGED_PROGRAM)
-    place = {"cwd": tmp_path, "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    hosting = [
-        "--machines",
-        "2",
-        "--host",
-        "127.0.0.1",
-        "--port",
-        "0",
-        "--invitation-file",
-        "invitation",
-    ]
-    command = ("-m", "lasgd", "run")
-    with running(without_distributed(*command, *hosting, "program.py", "main", **place)) as first:
-        wait_until((tmp_path / "invitation").exists, "the invitation")
-        joining = ("--join", "invitation", "program.py", "helper")
-        with running(Command(*joining, command=command, **place)) as second:
-            assert (first.wait(), second.wait()) == (0, 0), first.err + second.err
-    assert "distributed: False" in first.out and "distributed: True" in second.out
-    assert " is helping" in first.err and "training without" not in first.err
 
 
 def test_lasgd_train_runs_several_ranks(tmp_path):

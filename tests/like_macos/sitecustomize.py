@@ -21,7 +21,7 @@ multiprocessing.context._default_context._default_context = multiprocessing.get_
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 
 
-_PASSING_ON = ("pathlib", "lasgd.launcher.instrumentation.private_files")  # for their callers
+_PASSING_ON = ("pathlib",)  # for their callers
 
 
 def _forbid_proc(event, arguments):

@@ -195,7 +195,7 @@ class _Forking(subprocess.Popen):
         if (
             program != sys.executable
             or not arguments
-            or "LASGD_INSTRUMENTATION" in (asked["env"] or os.environ)  # it must precede imports
+            or "LASGD_LAUNCH" in (asked["env"] or os.environ)  # it must precede imports
             or (arguments[0][0] == "-" and arguments[0] not in ("-c", "-m", "-P"))
         ):
             _execute_child(self, *given)

@@ -3,9 +3,9 @@
     timed.py METHOD SCRIPT ARGUMENTS
     timed.py METHOD -m MODULE ARGUMENTS
 
-METHOD is ddp, lasgd, fp16, powersgd:RANK, post-local:PERIOD or unpatched. The time runs from the
-first forward pass that records gradients to the last optimizer step. PADDING_S adds a sleep to
-every step.
+METHOD is ddp, lasgd, fp16, powersgd:RANK or post-local:PERIOD. With unpatched, or run (for
+`lasgd run`), it changes nothing. The time runs from the first forward pass that records gradients
+to the last optimizer step. PADDING_S adds a sleep to every step.
 """
 
 import atexit
@@ -77,7 +77,7 @@ def print_time():
 first_pass = register_module_forward_pre_hook(start_clock)
 if method == "lasgd":
     sys.argv[1:1] = ["-m", "lasgd.ddp"]
-elif method != "unpatched":
+elif method not in ("unpatched", "run"):
     DistributedDataParallel.__init__ = construct_with_hook
 if sys.argv[1] == "-m":
     del sys.argv[:2]

@@ -29,7 +29,7 @@ from lasgd.commands.config import format_validation_error
 from lasgd.commands.option_groups import assign_help_groups
 from lasgd.commands.unexpected_errors import describe_unexpected_error
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
-from lasgd.launcher.invitation import INVITATION
+from lasgd.launcher.network.invitation import INVITATION
 from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.common.signals import exit_on_sigint

@@ -8,10 +8,10 @@ from pathlib import Path
 from rich.text import Text
 
 from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host, failure
-from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.launcher.network.reachability import UnreachableError
 from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.launcher.reachability import UnreachableError
 from lasgd.library.common.errors import ConfigurationError
 
 HELP = (

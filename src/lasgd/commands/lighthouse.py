@@ -6,7 +6,8 @@ import time
 from typing import Annotated
 
 from lasgd.commands.option_groups import FLATTEN
-from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions
+from lasgd.launcher.elastic.lighthouse import Lighthouse
+from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import raise_on_sigint
@@ -28,7 +29,7 @@ def lighthouse(
     Args:
         ranks: Number of ranks to wait for, at most 30 seconds, before the run starts.
     """
-    command = "lasgd run --join {} train.py    # or: lasgd train --join ..."
+    command = "lasgd run --elastic --join {} train.py    # or: lasgd train --join ..."
     with (
         raise_on_sigint(),
         Lighthouse(options or LighthouseOptions(), command, ranks=ranks) as server,

@@ -10,37 +10,42 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import replace
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import NoReturn
 
-from lasgd.launcher.gpus import visible_gpus
-from lasgd.launcher.helper_machine import DEFAULT_WAIT_S, HelperMachine
-from lasgd.launcher.instrumentation.settings import MAX_WAIT_S, STARTUP_S, ProgramSettings
-from lasgd.launcher.invitation import INVITATION, PROMPT, Invitation
-from lasgd.launcher.lighthouse import ANNOUNCE_AFTER_S, Lighthouse, LighthouseOptions
-from lasgd.launcher.local_ranks import RankLauncher
-from lasgd.launcher.machine_link import MachineLink
-from lasgd.launcher.main_machine import run_main_program
-from lasgd.launcher.processes import notices
+from lasgd.ddp.messages import report
+from lasgd.launcher.ddp import agent, ssh_hosts
+from lasgd.launcher.ddp.rendezvous import Rendezvous, RunSettings
+from lasgd.launcher.elastic.lighthouse import ANNOUNCE_AFTER_S, Lighthouse
+from lasgd.launcher.elastic.local_ranks import RankLauncher
+from lasgd.launcher.network.invitation import INVITATION, PROMPT, Invitation
+from lasgd.launcher.network.listener import LighthouseOptions, Listener
+from lasgd.launcher.processes.gpus import visible_gpus
+from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
-from lasgd.launcher.program_command import ProgramCommand
-from lasgd.launcher.program_processes import ProgramProcesses
 from lasgd.library.common.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.library.common.protocol import MAX_SECONDS
 from lasgd.library.common.rank_state_file import QUIET
+from lasgd.library.common.signals import signal_handler
+from lasgd.library.communication.network.interfaces import LOOPBACK
+from lasgd.library.communication.network.secret import Secret, private_folder
+from lasgd.library.communication.network.store_server import StoreServer
+from lasgd.library.system.signals import STOP_SIGNALS
 from lasgd.library.system.terminal import portable_path, quote_command
 
 HELP = (
-    "Run a PyTorch training program on several machines, with the same command on each.\n\nThe "
-    "first machine runs the main program, and prints an invitation with which the others --join as "
-    "helpers. They take a part of each batch, so the main program gets its usual result sooner. "
-    "A program that calls lasgd.attach is instead started as one rank per GPU, and lost ranks are "
-    "restarted."
+    "Run a DistributedDataParallel program on several machines, like torchrun.\n\nIt starts one "
+    "process per GPU, with lasgd's DDP class in the place of PyTorch's. The first machine prints "
+    "an invitation with which the others --join through one encrypted port, or --hosts starts all "
+    "of them through SSH. A script that calls lasgd.attach needs --elastic."
 )
+MIN_TIMEOUT_S = 5.0
+
+_DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "renew_invitation")
+_INVITATION_OPTIONS = ("join", "renew_invitation", *vars(LighthouseOptions()))
 
 
 class _Parser(argparse.ArgumentParser):
@@ -58,8 +63,8 @@ def build_parser() -> argparse.ArgumentParser:
     usage = "lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
     parser = _Parser("lasgd run", usage, HELP, allow_abbrev=False)
     _add_common_options(parser)
-    _add_helper_options(parser)
-    _add_attach_options(parser)
+    _add_ddp_options(parser)
+    _add_elastic_options(parser)
     _add_first_machine_options(parser)
     return parser
 
@@ -88,44 +93,66 @@ def _add_common_options(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="Processes to start. Default: one per GPU, or 1.",
     )
-    add("--verbose", action="store_true", help="Also print how the machines are averaged.")
-
-
-def _add_helper_options(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("options of a helper").add_argument
-    add(
-        "--allow-differences",
-        action="store_true",
-        help="Help although the command, the code or the augmentation differs from the first "
-        "machine's.",
-    )
-    add(
-        "--wait",
-        type=float,
-        default=DEFAULT_WAIT_S,
-        metavar="SECONDS",
-        help=f"Time to wait for the return of a lost first machine. Default: {DEFAULT_WAIT_S:g}.",
-    )
-
-
-def _add_attach_options(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("options for programs that call lasgd.attach").add_argument
-    add(
-        "--attach",
-        action="store_true",
-        help="The program calls lasgd.attach. Needed only if COMMAND does not name its script.",
-    )
-    add(
-        "--within-node",
-        choices=("async", "sync"),
-        help="`sync` gives the processes one group, for DDP or FSDP2.",
-    )
     add(
         "--max-restarts",
         type=int,
         metavar="N",
-        help="Maximum number of lost ranks to replace. Default: 10.",
+        help="Times to restart all ranks after a failure, as the first machine decides. Default: "
+        "0. With --elastic, the lost ranks to replace on this machine. Default: 10.",
     )
+
+
+def _add_ddp_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("options for DDP programs").add_argument
+    add(
+        "--hosts",
+        metavar="HOST,HOST",
+        help="Start the command on these hosts through SSH, in the same folder and environment.",
+    )
+    add(
+        "--keep-backend",
+        action="store_true",
+        help="Keep NCCL or Gloo between machines too. It needs a trusted network with open ports.",
+    )
+    add(
+        "--allow-differences",
+        action="store_true",
+        help="Start although the machines have different scripts or arguments.",
+    )
+    add(
+        "--timeout",
+        type=float,
+        default=os.environ.get("LASGD_DDP_TIMEOUT_S") or "60",
+        metavar="SECONDS",
+        help="Time after which a silent machine is lost, as the first one decides. Default: 60.",
+    )
+    add(
+        "--wait",
+        type=float,
+        default=900.0,
+        metavar="SECONDS",
+        help="Time to wait for the other machines at the start. Default: 900.",
+    )
+    add(
+        "--renew-invitation",
+        action="store_true",
+        help="Make a new invitation on the first machine. Until then, the old one stays valid.",
+    )
+
+
+def _add_elastic_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("options for scripts that call lasgd.attach").add_argument
+    add(
+        "--elastic",
+        action="store_true",
+        help="The script calls lasgd.attach. Machines may join and leave at any time.",
+    )
+    add(
+        "--within-node",
+        choices=("async", "sync"),
+        help="`sync` gives the processes one group, for DDP or FSDP2. Implies --elastic.",
+    )
+    add("--verbose", action="store_true", help="Also print how the machines are averaged.")
 
 
 def _add_first_machine_options(parser: argparse.ArgumentParser) -> None:
@@ -135,16 +162,6 @@ def _add_first_machine_options(parser: argparse.ArgumentParser) -> None:
         type=int,
         metavar="N",
         help="Machines to wait for before training starts. Default: 1.",
-    )
-    add(
-        "--whole-batches",
-        action="store_true",
-        help="Do not divide batches. Helpers add batches of their own, which saves no time.",
-    )
-    add(
-        "--shortened",
-        action="store_true",
-        help="The steps or epochs were shortened as advised. Implies --whole-batches.",
     )
     add(
         "--address",
@@ -184,92 +201,79 @@ def _run(options: argparse.Namespace, stack: ExitStack) -> int:
             "the invitation belongs before the script: lasgd run --join INVITATION SCRIPT"
         )
     command = ProgramCommand(words, options.module)
-    calls_attach = options.attach or options.within_node == "sync" or command.imports_lasgd
-    _check_options(options, calls_attach)
+    options.elastic |= options.within_node is not None
+    _check_options(options)
+    if options.elastic:
+        return _run_elastic(options, command, stack)
+    stack.enter_context(signal_handler(agent.exit_on_signal, STOP_SIGNALS))
+    return _run_ddp(options, command, stack)
 
-    invitation = Invitation.wait_given(options.join, options.address)
+
+def _run_ddp(options: argparse.Namespace, command: ProgramCommand, stack: ExitStack) -> int:
+    """Runs a DDP program on the --hosts, or on this machine as one of several."""
+    job = agent.Job(
+        command, options.ranks, options.wait, options.keep_backend, options.allow_differences
+    )
+    agent.check_command(command)
+    hosts = ssh_hosts.parse_hosts(options.hosts)
+    invitation = None if hosts else Invitation.given(options.join, options.address)
+    if invitation is not None:
+        outcome = agent.Agent(job, invitation, position=1).wait_ended()
+    else:
+        machines = len(hosts) or options.machines or 1
+        rendezvous = Rendezvous(RunSettings(machines, options.max_restarts or 0, options.timeout))
+        invitation = _serve(options, command, rendezvous, stack)
+        if hosts:
+            outcome = ssh_hosts.wait_ended(hosts, job, invitation, rendezvous)
+        else:
+            outcome = agent.Agent(job, invitation, position=0).wait_ended()
+            stack.callback(rendezvous.wait_informed)
+    if outcome.message:
+        report(outcome.message)
+    return outcome.exit_code
+
+
+def _serve(
+    options: argparse.Namespace, command: ProgramCommand, rendezvous: Rendezvous, stack: ExitStack
+) -> Invitation:
+    """Serves `rendezvous`, and returns its invitation for this machine."""
+    hosting = _lighthouse_options(options)
+    if hosting.machines == 1 and not options.renew_invitation:  # nobody needs to be invited
+        secret = Secret.generate()
+        server = stack.enter_context(StoreServer(LOOPBACK, 0, secret, [rendezvous]))
+        return Invitation(server.address, secret)
+    file = hosting.invitation_file or private_folder() / f"invitation-{hosting.port}"
+    listener = Listener(hosting, file, _join_command(options, command), options.renew_invitation)
+    stack.enter_context(listener.serve([rendezvous]))
+    return listener.local
+
+
+def _run_elastic(options: argparse.Namespace, command: ProgramCommand, stack: ExitStack) -> int:
+    """Runs a program that calls `attach` as ranks of an elastic run."""
+    lighthouse = Invitation.wait_given(options.join, options.address)
     # This may import PyTorch, which would stall a running lighthouse, so it happens first.
     gpus = visible_gpus()
     count = options.ranks or max(1, len(gpus))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
-    _set_variable(stack, QUIET, "" if options.verbose else "1")
-
-    # A single process sees all GPUs, as without lasgd. Those of a node choose theirs by LOCAL_RANK.
-    devices: list[Mapping[str, str]] = [{}] * count
-    if gpus and options.within_node != "sync" and (calls_attach or count > 1):
-        devices = [gpus[index % len(gpus)] for index in range(count)]
-    if calls_attach:
-        lighthouse = invitation or stack.enter_context(_start_lighthouse(options, words))
-        return _run_ranks(options, command, lighthouse, devices, folder, stack)
-    exit_code = _run_unchanged(options, command, invitation, devices, folder, stack)
-    notices.record("exit", str(exit_code))
-    return exit_code
-
-
-def _set_variable(stack: ExitStack, name: str, value: str) -> None:
-    """Sets an environment variable for this process and its children, until `stack` is closed."""
-    os.environ[name] = value
-    stack.callback(os.environ.pop, name, None)
-
-
-def _run_unchanged(
-    options: argparse.Namespace,
-    command: ProgramCommand,
-    invitation: Invitation | None,
-    devices: Sequence[Mapping[str, str]],
-    folder: Path,
-    stack: ExitStack,
-) -> int:
-    """Runs helpers for the run of `invitation`, or else the main program."""
-    settings = ProgramSettings(
-        command=list(map(portable_path, command.words)),
-        machines=options.machines or 1,
-        keeps_batches_whole=options.whole_batches,
-        is_shortened=options.shortened,
-        allows_differences=options.allow_differences,
-    )
-    if invitation is not None:
-        link = stack.enter_context(closing(MachineLink(invitation, calls_attach=False)))
-        machine = HelperMachine(link, options.wait)
-        _set_variable(stack, notices.LOG_VARIABLE, str(notices.start_log()))
-        processes = ProgramProcesses(command, devices, invitation.secret, folder)
-        return machine.run(processes, replace(settings, lighthouse=invitation.address))
-
-    # A shortened program that begins without its helpers loses training, not only time.
-    startup_s = MAX_WAIT_S if options.shortened else STARTUP_S
-    lighthouse = stack.enter_context(_start_lighthouse(options, command.words, startup_s))
-    _set_variable(stack, notices.LOG_VARIABLE, str(notices.start_log()))
-    address, secret, *_ = lighthouse.local
-    status = lighthouse.machines.status
-    settings = replace(settings, lighthouse=address, seed=status.seed or 0, machine=status.main)
-    processes = ProgramProcesses(command, devices, secret, folder)
-    exit_code = run_main_program(processes, settings, lighthouse.machines)
-    if exit_code == 0:
-        lighthouse.retire_invitation()
-    return exit_code
-
-
-def _run_ranks(
-    options: argparse.Namespace,
-    command: ProgramCommand,
-    lighthouse: Invitation | Lighthouse,
-    devices: Sequence[Mapping[str, str]],
-    folder: Path,
-    stack: ExitStack,
-) -> int:
-    """Runs a program that calls `attach` as ranks of an elastic run."""
+    if lighthouse is None:
+        template = _join_command(options, command)
+        lighthouse = Lighthouse(_lighthouse_options(options), template, command.words[0])
+        stack.enter_context(lighthouse)
 
     def rank_command(rank: int, local_rank: int) -> RankCommand:
-        environment = dict(devices[local_rank])
-        return RankCommand(command.argv(local_rank), environment, folder / str(rank), None)
+        environment = {QUIET: "" if options.verbose else "1"}
+        # The processes of a node see all GPUs, and choose theirs by LOCAL_RANK.
+        if gpus and options.within_node != "sync":
+            environment |= gpus[local_rank % len(gpus)]
+        return RankCommand(command.argv(is_elastic=True), environment, folder / str(rank), None)
 
     ranks = RankLauncher(
         lighthouse,
         rank_command,
-        len(devices),
+        count,
         stack,
         options.max_restarts,
-        node_size=len(devices) if options.within_node == "sync" else 1,
+        node_size=count if options.within_node == "sync" else 1,
         on_lost=_report_failure,
         forwards_sigterm=True,
     )
@@ -279,40 +283,40 @@ def _run_ranks(
     return _finish(ranks, outcome)
 
 
-def _check_options(options: argparse.Namespace, calls_attach: bool) -> None:
+def _check_options(options: argparse.Namespace) -> None:
     if (options.ranks is not None and options.ranks < 1) or (options.max_restarts or 0) < 0:
         raise ConfigurationError("--ranks should be at least 1, and --max-restarts at least 0")
     if not 0 <= options.wait <= MAX_SECONDS:
         raise ConfigurationError(f"--wait should be a number of seconds, got {options.wait:g}")
-    if calls_attach and (options.whole_batches or options.shortened):
-        raise ConfigurationError(
-            "--whole-batches and --shortened are for programs that do not call lasgd.attach"
-        )
+    if not MIN_TIMEOUT_S <= options.timeout <= MAX_SECONDS:
+        raise ConfigurationError(f"--timeout should be at least {MIN_TIMEOUT_S:g} seconds")
+    for option, excluded in (("elastic", _DDP_OPTIONS), ("hosts", _INVITATION_OPTIONS)):
+        for name in excluded:
+            if getattr(options, option) and getattr(options, name):
+                other = name.replace("_", "-")
+                raise ConfigurationError(f"--{option} cannot be combined with --{other}")
 
 
-def _start_lighthouse(
-    options: argparse.Namespace, words: Sequence[str], helper_startup_s: float | None = None
-) -> Lighthouse:
-    given = {}
-    for name in vars(LighthouseOptions()):
-        value = getattr(options, name)
-        if value is not None:
-            given[name] = value
-    # The lighthouse prints the command for the other machines, with the invitation in place of {}.
+def _lighthouse_options(options: argparse.Namespace) -> LighthouseOptions:
+    values = {name: getattr(options, name) for name in vars(LighthouseOptions())}
+    return LighthouseOptions(**{name: value for name, value in values.items() if value is not None})
+
+
+def _join_command(options: argparse.Namespace, command: ProgramCommand) -> str:
+    """Returns the command for the other machines, with {} in the place of the invitation."""
     prefix = []
+    if options.elastic:
+        prefix.append("--elastic")
     if options.within_node == "sync":
         prefix += ["--within-node", "sync"]
-    if options.attach:
-        prefix.append("--attach")
+    if options.keep_backend:
+        prefix.append("--keep-backend")
     if options.module:
         prefix.append("-m")
     if options.command[0] == "--":
         prefix.append("--")
-    arguments = quote_command([*prefix, *map(portable_path, words)])
-    template = f"lasgd run --join {{}} {arguments}"
-    return Lighthouse(
-        LighthouseOptions(**given), template, words[0], helper_startup_s=helper_startup_s
-    )
+    arguments = quote_command([*prefix, *map(portable_path, command.words)])
+    return f"lasgd run --join {{}} {arguments}"
 
 
 def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:

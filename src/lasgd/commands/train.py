@@ -21,8 +21,8 @@ from lasgd.commands.option_groups import (
 )
 from lasgd.commands.settings_validation import check_data_and_model, check_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
-from lasgd.launcher.invitation import Invitation
-from lasgd.launcher.lighthouse import LighthouseOptions
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.rank_process import record_error
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.library.common.errors import ConfigurationError, format_count
@@ -66,7 +66,7 @@ def train(
         join: Invitation to an elastic run, or a file that holds it. Default: $LASGD_INVITATION.
     """
     torchrun_size, rank = _read_torchrun_environment(os.environ)
-    if "LASGD_MACHINE" in os.environ:  # set by `lasgd run` for its ranks
+    if {"LASGD_MACHINE", "LASGD_LAUNCH"} & os.environ.keys():  # set by `lasgd run` for its ranks
         raise ConfigurationError(
             "lasgd train starts its own ranks. Instead of lasgd run, use its --machines or --join"
         )

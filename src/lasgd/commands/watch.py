@@ -6,8 +6,6 @@ import time
 from json import dumps
 from pathlib import Path
 
-from lasgd.commands.program_display import watch_program
-from lasgd.launcher.processes.notices import list_logs
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.library.common.signals import raise_on_sigint
 from lasgd.library.run_folder.progress import read_state
@@ -16,8 +14,7 @@ from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay
 from lasgd.recipe.display.summary import print_summary
 
 HELP = (
-    "Monitor a training run.\n\nFor an unchanged program under `lasgd run`, it shows who has "
-    "joined or left, each machine's share and the speed-up. For `lasgd train` and for your own "
+    "Monitor a training run.\n\nFor `lasgd train` and for your own "
     "loop with lasgd.attach(run=...), it shows the progress, the loss and the state of each rank. "
     "It only reads files, so you can start and stop it at any time. It exits when the run ends, "
     "with code 0 if the run finished and 1 otherwise."
@@ -28,12 +25,9 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
     """Runs `lasgd watch` and returns its exit code.
 
     Args:
-        run: The run folder. Default: the newest one in runs/, or this user's newest `lasgd run`.
+        run: The run folder. Default: the newest one in runs/.
         json: Print the current state once, as a JSON object.
     """
-    log = None if run else _newer_log(Path("runs"))
-    if log is not None:
-        return watch_program(log, json)
     folder = run or newest_run(Path("runs"))
     status = read_status(folder)
     if json:
@@ -53,12 +47,3 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
     else:
         print_summary(folder)
     return 0 if status == "finished" else 1
-
-
-def _newer_log(runs: Path) -> Path | None:
-    """Returns the log of an unchanged program, unless a folder in `runs` has been written since."""
-    logs = list_logs()
-    times_s = [path.stat().st_mtime for path in runs.glob("*/*") if path.is_file()]
-    if logs and logs[-1].stat().st_mtime > max(times_s, default=0.0):
-        return logs[-1]
-    return None

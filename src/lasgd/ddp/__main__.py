@@ -15,17 +15,17 @@ import runpy
 import sys
 from pathlib import Path
 
+from lasgd.ddp import patching
 from lasgd.ddp.messages import report
-from lasgd.ddp.patching import replace_class
 from lasgd.library.common.errors import LasgdError
 
 
 def main() -> None:
     """Runs the program. Its exceptions and its exit code pass through."""
-    replace_class()
+    patching.install()
     # Lightning and torch.multiprocessing start further ranks as child processes.
-    folders = [str(Path(__file__).with_name("bootstrap")), os.environ.get("PYTHONPATH")]
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
+    if "LASGD_BOOTSTRAP" not in os.environ:
+        os.environ.update(patching.bootstrap_variables(patching.__name__))
     try:
         _run(sys.argv[1:])
         if registration := sys.modules.get("lasgd.ddp.registration"):

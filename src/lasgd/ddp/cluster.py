@@ -13,11 +13,13 @@ from torch import Tensor
 from lasgd.ddp.handshake import Handshake
 from lasgd.library.common.errors import PeerError
 from lasgd.library.common.torch_distributed import gloo_build
+from lasgd.library.communication.backend.launch import Launch
 from lasgd.library.communication.network import interfaces
 from lasgd.library.communication.network.messenger import Contact, Messenger
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.communication.transport.peers import Peers
+from lasgd.library.communication.transport.selection import create_messenger
 from lasgd.library.communication.transport.zmq_transport import ZmqTransport
 from lasgd.library.config.averaging_config import MAX_TIMEOUT_S
 from lasgd.library.runtime.membership.broadcast import wait_broadcast
@@ -37,12 +39,16 @@ class Cluster:
         """Measures the link and connects. Collective."""
         self.rank = dist.get_rank()
         self.cost = handshake.wait_cost()
-        self.is_fast = self.cost.bytes_per_s > FAST_BYTES_PER_S
+        launch = Launch.from_environment()
+        self.relay = launch.relay if launch else ""
+        """Its address, if all traffic between machines must take lasgd's own connections."""
+        self.is_fast = self.cost.bytes_per_s > FAST_BYTES_PER_S and not self.relay
         proposed = handshake.wait_gathered(os.urandom(16).hex(), str)
         self._secret = Secret.from_environment() or Secret(proposed[0])
-        self._address = _wait_address(handshake)
+        self._address = launch.address if launch else _wait_address(handshake)
+        self._timeout_s = launch.timeout_s if launch else CONNECT_TIMEOUT_S
 
-        messenger = Messenger(self._secret, self._address)
+        messenger = self._create_messenger()
         contacts = handshake.wait_gathered(messenger.contact, Contact)
         self.peers = Peers(messenger, contacts, "control", owns_messenger=True)
         self._group = RankGroup.from_transport(ZmqTransport(self.peers))
@@ -60,9 +66,14 @@ class Cluster:
             self.nodes = [[rank] for rank in range(len(contacts))]
         self.leaders = [node[0] for node in self.nodes]
 
+    def _create_messenger(self) -> Messenger:
+        if self.relay:
+            return create_messenger(self.relay, self._secret, self._address)
+        return Messenger(self._secret, self._address, gloo_build=gloo_build())
+
     def _wait_connected(self) -> bool:
         try:
-            self.peers.wait_exchange("connecting", b"", CONNECT_TIMEOUT_S)
+            self.peers.wait_exchange("connecting", b"", self._timeout_s)
         except PeerError:
             return False
         return True
@@ -84,7 +95,7 @@ class Cluster:
 
     def wait_new_peers(self) -> Peers:
         """Returns separate connections, whose traffic does not delay the messages of these."""
-        messenger = Messenger(self._secret, self._address, gloo_build=gloo_build())
+        messenger = self._create_messenger()
         contacts = self.wait_gathered("contacts", messenger.contact, Contact)
         return Peers(messenger, contacts, "rounds", owns_messenger=True)
 

@@ -39,7 +39,8 @@ class Handshake:
 
     def __init__(self, wrapper: Any):
         self._group = wrapper.process_group
-        self._device = "cpu" if dist.get_backend(self._group) == "gloo" else wrapper.device
+        supports_cpu = dist.get_backend(self._group) in ("gloo", "lasgd")
+        self._device = "cpu" if supports_cpu else wrapper.device
 
     def wait_compared(self, mode: str, tensors: Sequence[Tensor]) -> None:
         """Raises ConfigurationError unless all ranks have the same lasgd, mode and model."""

@@ -34,11 +34,14 @@ class LinkShare:
         """Adapts the limit to the program's collectives so far. It takes a few milliseconds."""
         if self._cluster.is_fast:
             return
-        ranks = self._peers.world_size
+        # In lasgd's backend, only the leaders use the network.
+        ranks = len(self._cluster.nodes) if self._cluster.relay else self._peers.world_size
         # A ring all-reduce sends every byte almost twice.
         bytes_per_s = self._cluster.cost.bytes_per_s * 2 * (1 - 1 / ranks)
         n_bytes = (count_default_collectives() - self._earlier) * COLLECTIVE_BYTES * (ranks - 1)
         program_share = max(0, n_bytes) / bytes_per_s / (time.perf_counter() - self._begin_s)
         share = min(MAX_SHARE, max(MIN_SHARE, MAX_DELAY / (MAX_DELAY + program_share)))
         addresses = [parse_address(contact.address) for contact in self._peers.contacts]
-        limit_sending_rate(addresses, share * bytes_per_s / (len(self._cluster.nodes) - 1))
+        limit = share * bytes_per_s / (len(self._cluster.nodes) - 1)
+        limit_sending_rate(addresses, limit)
+        self._peers.messenger.max_relayed_bytes_per_s = limit

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import sys
+from contextlib import nullcontext
 
 from lasgd.library.common.errors import escape_controls
+from lasgd.library.system.terminal import line_break
 
 
-def report(message: str) -> None:
-    """Prints one line to the standard error stream.
+def report(message: str, prefix: str = "lasgd:") -> None:
+    """Prints one line to the standard error stream, without garbling a progress bar.
 
     It does not use `logging`, which many trainers redirect, or silence on all but one rank.
     """
-    sys.stderr.write(f"lasgd: {escape_controls(message)}\n")
-    sys.stderr.flush()
+    tqdm = sys.modules.get("tqdm")
+    # This removes tqdm's bars, and draws them again. A blocked thread may hold their lock.
+    with tqdm.tqdm.external_write_mode(sys.stderr, nolock=True) if tqdm else nullcontext():
+        sys.stderr.write(f"{line_break(sys.stderr)}{prefix} {escape_controls(message)}\n")
+        sys.stderr.flush()
 
 
 def format_duration(seconds: float) -> str:

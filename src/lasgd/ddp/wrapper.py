@@ -52,6 +52,7 @@ class DistributedDataParallel(TorchDDP):
     """
 
     _reduction: Reduction | None = None
+    _is_in_use = False  # whether this process has created a wrapper
 
     def __init__(
         self,
@@ -68,6 +69,7 @@ class DistributedDataParallel(TorchDDP):
                 "DistributedDataParallel needs a process group. Start the program with a launcher "
                 "such as torchrun, and call torch.distributed.init_process_group first"
             )
+        DistributedDataParallel._is_in_use = True
         arguments = inspect.signature(TorchDDP).bind(module, *args, **kwargs).arguments
         if all(parameter.is_cpu for parameter in module.parameters()):
             # Programs pass their device even if it is a CPU, which PyTorch refuses.

@@ -17,6 +17,7 @@ from lasgd.library.arguments import check_arguments, check_model, combine_models
 from lasgd.library.common import devices
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.common.rank_state_file import STATE_FILE
+from lasgd.library.communication.backend.launch import LAUNCH_VARIABLE
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.communication.rendezvous.base import StaticRendezvous
 from lasgd.library.communication.rendezvous.group import RankGroup
@@ -110,6 +111,7 @@ def attach(
             models.
         PeerError: If other ranks do not respond.
     """
+    _check_launcher()
     config = AveragingConfig() if config is None else config
     if not isinstance(config, AveragingConfig):
         raise ConfigurationError(
@@ -193,6 +195,7 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
         ConfigurationError: If environment variables are missing or inconsistent.
         PeerError: If other ranks do not respond within `config.start_timeout_s`.
     """
+    _check_launcher()
     config = config or AveragingConfig()
     raise_open_file_limit()
     if config.lighthouse:
@@ -205,6 +208,11 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
             wait_transport(config.start_timeout_s, config.transport_factory)
         )
     return RankGroup(rendezvous, config.start_timeout_s)
+
+
+def _check_launcher() -> None:
+    if LAUNCH_VARIABLE in os.environ:
+        raise ConfigurationError("a script that calls lasgd.attach needs `lasgd run --elastic`")
 
 
 @contextmanager

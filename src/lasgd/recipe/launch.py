@@ -12,12 +12,13 @@ from pathlib import Path
 import lasgd
 from lasgd.emulation import network_namespaces
 from lasgd.emulation.network_namespaces import ShapedNetwork
-from lasgd.launcher.invitation import Invitation
-from lasgd.launcher.lighthouse import Lighthouse, LighthouseOptions, serve_local_run
-from lasgd.launcher.local_ranks import RankLauncher, torchrun_environment
+from lasgd.launcher.elastic.lighthouse import Lighthouse, serve_local_run
+from lasgd.launcher.elastic.local_ranks import RankLauncher, torchrun_environment
+from lasgd.launcher.elastic.rank_outcomes import MachineResult, describe_script_failure
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
-from lasgd.launcher.rank_outcomes import MachineResult, describe_script_failure
 from lasgd.library.common.errors import ConfigurationError, LasgdError
 from lasgd.library.common.rank_state_file import INTERRUPTED
 from lasgd.library.run_folder.progress import STATE_FILE

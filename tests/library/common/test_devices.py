@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import lasgd
-from lasgd.launcher import gpus
+from lasgd.launcher.processes import gpus
 from lasgd.library.common import devices
 
 VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "LOCAL_RANK")

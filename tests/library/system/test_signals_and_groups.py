@@ -37,7 +37,7 @@ LAUNCHER = """
 import os, sys, time
 from pathlib import Path
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand
-from lasgd.launcher.program_command import ProgramCommand
+from lasgd.launcher.processes.program_command import ProgramCommand
 print("launcher", os.getpid())
 argv = ProgramCommand([sys.executable, "family.py"]).argv(0)
 with ProcessSupervisor({0: RankCommand(argv, {}, Path("error"), None)}) as supervisor:

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from lasgd.launcher.invitation import Invitation
+from lasgd.launcher.network.invitation import Invitation
 from lasgd.library.communication.network.secret import Secret
 from lasgd.library.system import host
 from lasgd.library.system.terminal import portable_path, quote_command

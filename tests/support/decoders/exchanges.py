@@ -12,15 +12,16 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-import msgspec
 import torch
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.launcher.instrumentation import differences, protocol
+from lasgd.ddp.lockstep import Status, find_disagreement
+from lasgd.ddp.unlike_data import ELEMENTS, GradientComparison
+from lasgd.launcher.ddp.rendezvous import Machine, Outcome, Rendezvous, RunSettings
 from lasgd.library.checkpoint import transfer
-from lasgd.library.common.protocol import decode, encode
-from lasgd.library.communication.network.messenger import Contact
+from lasgd.library.common.protocol import PROTOCOL_VERSION, decode, encode
+from lasgd.library.communication.network.key_value_service import RequestRejected
 from lasgd.library.communication.rendezvous.group import RankGroup
 from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.update_rule.update_scales import MAX_EXPONENT, AgreedScales
@@ -196,36 +197,49 @@ def rank_report_seeds() -> list[bytes]:
 
 
 @contextlib.contextmanager
-def program_messages() -> Process:
-    """The messages are those between the main program of `lasgd run` and a helper."""
+def agent_requests() -> Process:
+    """The first three messages join an attempt of `lasgd run`, and the others are reports."""
 
     def process(data: bytes) -> None:
-        for payload in messages_of(data):
-            message = decode(payload, "a process", "a message", schema=protocol.AnyMessage)
-            if isinstance(message, protocol.Hello):
-                differences.compare(_fingerprint("1"), message)
+        rendezvous = Rendezvous(RunSettings(2, 0, 60.0))
+        for index, payload in enumerate(messages_of(data)):
+            operation = "join ddp" if index < 3 else "report ddp"
+            with contextlib.suppress(RequestRejected):
+                rendezvous.handle_request(operation, [b"%d" % PROTOCOL_VERSION, payload], len)
+        rendezvous.tick(float("inf"))
+        assert_printable((rendezvous.outcome or Outcome()).message)
 
     yield process
 
 
-def _fingerprint(argument: str) -> protocol.Fingerprint:
-    command = ["train.py", "--out", argument]
-    return protocol.Fingerprint(command, {"a": 1}, {}, {"lr": 0.1}, [[2.0]], [1.0], [3.0], True)
+def agent_request_seeds() -> list[bytes]:
+    first = Machine(0, "a", "", "a" * 16, 2, "10.0.0.1:1", {"--lr": "1"}, False, False)
+    second = first._replace(position=1, agent_id="b" * 16)
+    return [sequence(*map(encode, (first, second, first, ("b" * 16, Outcome(1, "failed")))))]
 
 
-def program_message_seeds() -> list[bytes]:
-    messages = [
-        protocol.Hello(Contact("0" * 16), "b", "b", _fingerprint("2"), False, False),
-        protocol.Offer(1, {"the data": "9 samples"}, 5, 1, [3, 4], [[[0.5], [2.0]]], 1),
-        protocol.Ready(1, {"Linear 1 bias": 7}, False),
-        protocol.Progress(1, 3, 0.1, 80.0),
-        protocol.Work([5], 2, 1, False, [{"lr": 0.1, "betas": [0.9, 0.99]}]),
-    ]
-    return [sequence(*map(msgspec.to_builtins, messages))]
+@contextlib.contextmanager
+def pass_statuses() -> Process:
+    """Each message is the status of a backward pass of a DDP program."""
+
+    def process(data: bytes) -> None:
+        comparison = GradientComparison([0, 1])
+        for payload in messages_of(data):
+            other = decode(payload, "rank 1", "its status", schema=Status)
+            statuses = {0: Status("pass", signs=[1] * ELEMENTS), 1: other}
+            assert_printable(find_disagreement(statuses, 0) + other.problem)
+            comparison.has_unlike_data(statuses)
+
+    yield process
+
+
+def pass_status_seeds() -> list[bytes]:
+    return [sequence(encode(Status("pass", "", 0.1, 2, [-1] * ELEMENTS)), encode(Status("end")))]
 
 
 TARGETS = [
-    Target("program_messages", program_messages, program_message_seeds),
+    Target("agent_requests", agent_requests, agent_request_seeds),
+    Target("pass_statuses", pass_statuses, pass_status_seeds),
     Target("settings", settings, settings_seeds),
     Target("weights", weights, weights_seeds),
     Target("buffer_shapes", buffer_shapes, buffer_shape_seeds),

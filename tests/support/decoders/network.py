@@ -27,8 +27,8 @@ from decoders.target import (
     messages_of,
     sequence,
 )
-from lasgd.launcher.invitation import Invitation
-from lasgd.launcher.machine_registry import MachineRegistry, MachineReport, RunStatus
+from lasgd.launcher.elastic.machine_registry import MachineRegistry, MachineReport, RunStatus
+from lasgd.launcher.network.invitation import Invitation
 from lasgd.library.common.protocol import PROTOCOL_VERSION
 from lasgd.library.communication.network.key_value_service import RequestRejected
 from lasgd.library.communication.network.message_stream import (
@@ -142,6 +142,7 @@ def store_request_seeds() -> list[bytes]:
     conversations = [
         [(b"get", b"a"), (b"set", b"a", b"x" * 50)],
         [(b"claim", b"n", b"2"), (b"claim", b"n", b"3"), (b"check", b"n")],
+        [(b"add", b"n", b"2"), (b"swap", b"n", b"2", b"3"), (b"delete", b"n")],
     ]
     headers = [REQUEST_HEADER.pack(PEER_NAME + bytes([index]) * 8, 1000) for index in range(4)]
     seeds = [

@@ -226,7 +226,7 @@ class RealCluster:
             PROGRAM,
             "launcher",
             *options,
-            "--attach",
+            "--elastic",
             "-m",
             PROGRAM,
             "rank",

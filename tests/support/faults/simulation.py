@@ -32,7 +32,7 @@ from faults.schedule import NETWORK_KINDS, Fault, Schedule
 from faults.scheduler import Process, Scheduler, Task
 from faults.virtual_modules import replaced_globals, virtual_modules
 from faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, checkpoint_samples, train
-from lasgd.launcher.lighthouse import RECOVERY_S
+from lasgd.launcher.elastic.lighthouse import RECOVERY_S
 from lasgd.library.common.errors import LasgdError, PeerError
 from lasgd.library.communication.rendezvous.membership_service import MembershipService
 from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank

@@ -1,1 +1,1 @@
-"""The folder that `python -m lasgd.ddp` puts on the PYTHONPATH of child processes."""
+"""The folder that `lasgd run` and `-m lasgd.ddp` put on the PYTHONPATH of child processes."""

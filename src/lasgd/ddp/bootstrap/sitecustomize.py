@@ -1,4 +1,4 @@
-"""Replaces DistributedDataParallel in the processes that a program of `-m lasgd.ddp` starts."""
+"""Replaces DistributedDataParallel in the processes of `lasgd run` and `-m lasgd.ddp`."""
 
 import contextlib
 import importlib
@@ -7,8 +7,8 @@ import sys
 
 if __name__ == "sitecustomize":
     # The program may also start the Python of another environment, which needs no lasgd.
-    with contextlib.suppress(ImportError, SyntaxError):
-        importlib.import_module("lasgd.ddp.patching").replace_class()
+    with contextlib.suppress(ImportError, KeyError, SyntaxError):
+        importlib.import_module(os.environ["LASGD_BOOTSTRAP"]).install()
 
     # This module hides the environment's own sitecustomize, which must run too.
     sys.path[:] = [entry for entry in sys.path if entry != os.path.dirname(__file__)]

@@ -18,13 +18,14 @@ from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.signals import signal_handler
 from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 from lasgd.library.system.process_groups import ProcessGroup
-from lasgd.library.system.signals import signal_name
+from lasgd.library.system.signals import SIGKILL, signal_name
 
 
 class ChildProcess(ProcessGroup):
     """A subprocess without stdin whose output is appended to `log`, or inherited if `log` is None.
 
-    `options` are passed to `ProcessGroup`. Raises LasgdError if the command cannot be started.
+    `options` are passed to `ProcessGroup`, and may replace these streams. Raises LasgdError if the
+    command cannot be started.
     """
 
     def __init__(self, argv: Sequence[str], log: Path | None, **options: Any) -> None:
@@ -36,11 +37,15 @@ class ChildProcess(ProcessGroup):
                     output = None
                     if log:
                         output = stack.enter_context(open(log, "ab"))
-                    super().__init__(
-                        argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, **options
-                    )
+                    streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+                    super().__init__(argv, **(streams | options))
             except OSError as error:
                 raise LasgdError(f"{argv[0]} could not be started: {error}.") from error
+
+    def wait_killed(self) -> None:
+        """Kills the process and the rest of its group."""
+        self.signal_group(SIGKILL)
+        wait_stopped([self], SIGKILL, grace_s=1.0)
 
 
 def wait_stopped(

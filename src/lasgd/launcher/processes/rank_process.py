@@ -24,7 +24,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import NoReturn
 
-from lasgd.library.common.errors import ConfigurationError, escape_controls
+from lasgd.library.common.errors import escape_controls
 from lasgd.library.common.rank_state_file import withdraw_process
 from lasgd.library.system.process_groups import die_with_parent
 from lasgd.library.system.signals import accept_signals_as_child
@@ -61,7 +61,7 @@ def record_error(error: BaseException) -> None:
         "lasgd": {"kind": type(error).__name__, "text": text, "time_s": now_s},
     }
     with contextlib.suppress(OSError):  # the supervisor still sees the exit code
-        temporary = Path(f"{path}.tmp")
+        temporary = Path(f"{path}.{os.getpid()}")
         temporary.write_text(json.dumps(report), encoding="utf-8")
         os.replace(temporary, path)
 
@@ -102,15 +102,6 @@ def main(argv: list[str]) -> None:
     except BaseException as error:
         record_error(error.with_traceback(_program_frames(error)))
         exit_immediately(1)
-
-
-def exit_with_error(message: str) -> NoReturn:
-    """Ends the process at once, so that its program cannot catch the error and continue.
-
-    The launcher prints `message`.
-    """
-    record_error(ConfigurationError(message))
-    exit_immediately(1)
 
 
 def exit_immediately(code: int) -> NoReturn:

@@ -48,6 +48,7 @@ class RankCommand:
     environment: dict[str, str]  # added to the supervisor's environment
     error_file: Path
     log: Path | None  # receives stdout and stderr; None inherits the supervisor's streams
+    streams: Mapping[str, int | None] = field(default_factory=dict)  # others, as for `Popen`
 
 
 @dataclass(frozen=True)
@@ -125,7 +126,7 @@ class ProcessSupervisor:
             stack.enter_context(signal_handler(self._handle_signal, STOP_SIGNALS))
             stack.callback(self._wait_stopped, SIGKILL)
             for rank, command in self._commands.items():
-                self._running[rank] = _start_rank(command)
+                self._running[rank] = start_rank(command)
             # If a rank cannot be started, the stack kills the earlier ones. Otherwise it is kept.
             self._cleanup = stack.pop_all()
         return self
@@ -200,7 +201,7 @@ class ProcessSupervisor:
         """
         if not self.is_ending:
             self._commands[rank] = command
-            self._running[rank] = _start_rank(command)
+            self._running[rank] = start_rank(command)
 
     def signal_rank(self, rank: int, signum: int) -> bool:
         """Sends a signal to the process group of a rank.
@@ -294,7 +295,8 @@ def _has_pid_file(command: RankCommand) -> bool:
     return state_file is not None and pid_file(Path(state_file)).exists()
 
 
-def _start_rank(command: RankCommand) -> ChildProcess:
+def start_rank(command: RankCommand) -> ChildProcess:
+    """Starts a process whose entry point makes it die with this one."""
     files.remove(command.error_file)
     environment = os.environ | command.environment
     environment |= {SUPERVISOR_PID_VARIABLE: str(os.getpid()), ERROR_FILE: str(command.error_file)}
@@ -302,4 +304,4 @@ def _start_rank(command: RankCommand) -> ChildProcess:
     # rank_process unblocks it. Ranks stay in this session because Linux divides CPU time between
     # sessions first.
     with block_sigint():
-        return ChildProcess(command.argv, command.log, env=environment)
+        return ChildProcess(command.argv, command.log, env=environment, **command.streams)

@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from lasgd.library.common.errors import ConfigurationError, MalformedMessageError, escape_controls
 
-PROTOCOL_VERSION = 19
+PROTOCOL_VERSION = 20
 """Processes work together only if this number is equal. tests/test_wire_format.py fails when it has
 to be raised."""
 
@@ -30,6 +30,7 @@ MAX_TEXT_BYTES = 2000
 """Longer free text, such as the reason for a failure, is cut off."""
 MAX_PROBLEM_CHARACTERS = 200
 """The description of a malformed message may quote it, so it is cut off too."""
+MAX_TEXT_LENGTH = 1000
 MAX_RANK = 2**31 - 1
 MAX_COUNT = 2**63 - 1
 MAX_SECONDS = 1e10
@@ -47,6 +48,7 @@ PositiveCount = Annotated[int, Meta(ge=1, le=MAX_COUNT)]
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
 Amount = Annotated[float, Meta(ge=0, le=1e40)]  # finite, also after a multiplication by another one
 Label = Annotated[str, Meta(max_length=64)]  # a digest or an ID, which is only compared
+Text = Annotated[str, Meta(max_length=MAX_TEXT_LENGTH)]
 RandomId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
 Address = Annotated[str, Meta(pattern=rf"\A{ADDRESS.pattern}\Z")]
 OptionalAddress = Annotated[str, Meta(pattern=rf"\A({ADDRESS.pattern})?\Z")]

@@ -5,6 +5,7 @@ Each subpackage builds on the one before it:
     network       encrypted messages between processes, the relay, and the key-value store
     transport     collectives between a fixed set of ranks, over Gloo or over those messages
     rendezvous    which ranks take part, and a new transport whenever that changes
+    backend       the process groups of a DDP program under `lasgd run`
 
 The rest of the library uses them mostly through `rendezvous.group.RankGroup`.
 """

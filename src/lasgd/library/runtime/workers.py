@@ -381,7 +381,7 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
 def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:
     """Returns the replica. Its latest mean is the model, which must be equal on all ranks."""
     fragments = plan.fragments
-    on_host = should_offload(plan.layout, plan.config.averages_on, fragments, has_trained=False)
+    on_host = should_offload(plan.layout, plan.config.averages_on, fragments)
     replica_class = GradientSyncedReplica if plan.config.ddp else Replica
     return replica_class(
         plan.layout,

@@ -112,10 +112,3 @@ def is_executable(path: str) -> bool:
     if host.IS_WINDOWS:
         return path.lower().endswith((".exe", ".com", ".bat", ".cmd"))
     return os.access(path, os.X_OK)
-
-
-def shared_folders() -> list[str]:
-    """Returns the paths of devices and of the kernel's files, which must never be redirected."""
-    if host.IS_WINDOWS:
-        return [os.devnull]
-    return ["/dev", "/proc", "/sys"]

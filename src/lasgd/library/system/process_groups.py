@@ -54,8 +54,10 @@ class ProcessGroup(subprocess.Popen[bytes]):
                 super().kill()
                 raise
             psutil.Process(self.pid).resume()
-        else:
+        elif options.get("stdin", subprocess.DEVNULL) == subprocess.DEVNULL:
             super().__init__(argv, process_group=0, **options)
+        else:  # in this session, reading the terminal would suspend the group
+            super().__init__(argv, start_new_session=True, **options)
 
     def poll(self) -> int | None:
         """Returns the return code, or None if the process is running."""

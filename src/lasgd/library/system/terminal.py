@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import io
 import os
 import re
 import shlex
+import signal
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import TextIO
 
 from lasgd.library.system import host
 
@@ -51,6 +54,24 @@ def use_utf8_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding="utf-8", errors="backslashreplace")
+
+
+def line_break(stream: TextIO) -> str:
+    """Returns text that begins a new line on a terminal, unless the current line is empty."""
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        if not hasattr(stream, "rich_proxied_file"):  # Rich itself keeps lines above its display
+            # A line of spaces wraps only if it does not begin in the first column.
+            return " " * os.get_terminal_size(stream.fileno()).columns + "\r"
+    return ""
+
+
+def read_input() -> Iterator[bytes]:
+    """Yields the standard input as it arrives. It ends if the command runs in the background."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTIN})  # it would suspend the command
+    with contextlib.suppress(OSError):
+        while content := os.read(0, 4096):
+            yield content
 
 
 def is_broken_pipe(error: OSError) -> bool:

@@ -111,6 +111,18 @@ def test_a_transfer_with_a_limit_on_queueing_still_fills_the_link():
     assert link.received and link.longest_queue_s < 0.15
 
 
+def test_a_paced_transfer_keeps_its_rate_in_short_bursts():
+    stream = MessageStream("peer")
+    stream.window.size_bytes = 1e7
+    stream.max_bytes_per_s = 5e5
+    stream.queues[Priority.NORMAL].append(OutgoingMessage("c", "k", memoryview(bytes(10**6))))
+    sizes = []
+    for tick in range(1000):
+        packets = stream.packets(tick / 1000, is_receiving=False, is_probe=False)
+        sizes.append(sum(len(content) for _, content in packets))
+    assert sum(sizes) == pytest.approx(5e5, abs=10_000) and max(sizes) <= 10_000
+
+
 def test_a_control_message_overtakes_bulk_data():
     link = Link(1e5)
     link.send("bulk", bytes(2_000_000))

@@ -11,8 +11,6 @@ from torch import nn
 
 import lasgd
 import simulated_device
-from lasgd.library.core.tensors.flat_layout import FlatLayout
-from lasgd.library.runtime.engine import offloading
 from mirror_transport import MirrorTransport
 from simulated_devices import on_devices
 
@@ -60,17 +58,6 @@ def test_attach_takes_only_a_small_part_of_a_gpu(attach, copies, is_offloaded):
     runtime, step_until = attach(copies)
     step_until(lambda: runtime.run_state.round > 8)
     assert runtime.replica.fences.is_offloaded == is_offloaded
-
-
-@on_devices("cuda")
-@pytest.mark.parametrize(("copies", "is_offloaded"), [(20, False), (4, True)])
-def test_a_program_that_has_trained_gives_the_averages_the_room_it_has_left(
-    device, copies, is_offloaded
-):
-    layout = FlatLayout(nn.Linear(400, 400, bias=False).to(device))
-    capacity_bytes = simulated_device.usage.used_bytes + copies * COPY_BYTES
-    simulated_device.settings.capacity_bytes = capacity_bytes
-    assert offloading.should_offload(layout, "auto", 4, has_trained=True) == is_offloaded
 
 
 @on_devices("cuda", "mps")

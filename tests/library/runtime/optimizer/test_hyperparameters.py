@@ -56,16 +56,6 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(
     assert {name: optimizer.param_groups[0][name] for name in users} == before
 
 
-@pytest.mark.parametrize(("exponent", "betas"), [(1.0, (0.9, 0.8)), (2.0, (0.81, 0.64))])
-def test_an_exponent_for_the_betas_applies_to_those_of_the_user(exponent, betas):
-    weight, optimizer = made(torch.optim.Adam, lr=0.1, betas=(0.9, 0.8))
-    scaling = LocalScaling(RANKS, beta_exponent=exponent)
-    HyperparameterOverride([optimizer], lambda: scaling, outer_momentum=0.0)
-    reference = stepped(*made(torch.optim.Adam, lr=0.2, betas=betas))
-    assert torch.allclose(stepped(weight, optimizer), reference, rtol=1e-6)
-    assert optimizer.param_groups[0]["betas"] == (0.9, 0.8)
-
-
 def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
     weight, optimizer = made(torch.optim.AdamW, lr=0.8, weight_decay=0.0)
     # 2 * 0.5: the learning rate stays

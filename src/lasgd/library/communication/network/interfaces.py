@@ -44,6 +44,16 @@ def local_address(remote_host: str, interface: str | None = None) -> str:
     return _route_source(remote_host)
 
 
+def listening_address(server_host: str) -> str:
+    """Returns the `local_address` on the configured interface, or on the route to a server."""
+    try:
+        return local_address(server_host, configured_interface())
+    except PeerError:
+        if configured_interface():
+            raise
+        return LOOPBACK  # a proxy may reach the server, and otherwise the requests to it fail
+
+
 def _route_source(remote_host: str) -> str:
     """Returns the source address of the route to `remote_host`. Raises PeerError."""
     candidates = []

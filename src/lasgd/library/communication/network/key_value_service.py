@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Callable, Collection
 
@@ -11,7 +12,7 @@ MAX_TOTAL_BYTES = 2**28
 MAX_WAITERS = 2**16
 """Maximum number of requests that wait for a key. The oldest ones are dropped."""
 
-_ARGUMENT_COUNTS = {"set": 2, "claim": 2, "get": 1, "check": 1}
+_ARGUMENT_COUNTS = {"set": 2, "claim": 2, "get": 1, "check": 1, "add": 2, "swap": 3, "delete": 1}
 
 ReplyCallback = Callable[[list[bytes]], None]
 """A callback that sends the results of a request to the client."""
@@ -25,7 +26,7 @@ class RequestRejected(Exception):
 
 
 class KeyValueService:
-    """An in-memory store with the operations of `SharedStore`. It runs on the server thread."""
+    """An in-memory store for `SharedStore` and `EncryptedStore`. It runs on the server thread."""
 
     operations: Collection[str] = tuple(_ARGUMENT_COUNTS)
 
@@ -46,6 +47,18 @@ class KeyValueService:
         elif operation == "set":
             self._put(*arguments)
             reply([])
+        elif operation == "add":
+            self._put(key, b"%d" % (_integer(self._values.get(key, b"0")) + _integer(arguments[1])))
+            reply([self._values[key]])
+        elif operation == "swap":
+            _, expected, desired = arguments
+            if self._values.get(key, b"") == expected:
+                self._put(key, desired)
+            reply([self._values.get(key, expected)])
+        elif operation == "delete":
+            reply([b"%d" % (key in self._values)])
+            if key in self._values:
+                self._total_bytes -= MAX_KEY_BYTES + len(self._values.pop(key))
         elif key in self._values:
             reply([self._values[key]])
         else:
@@ -68,3 +81,9 @@ class KeyValueService:
             self._waiters.remove(waiter)
             _, reply = waiter
             reply([value])
+
+
+def _integer(value: bytes) -> int:
+    if not re.fullmatch(rb"-?\d{1,19}", value):
+        raise RequestRejected("add needs integers")
+    return int(value)

@@ -11,6 +11,7 @@ direction, unless the sender asks for a reply.
 
 from __future__ import annotations
 
+import math
 import re
 import struct
 import threading
@@ -25,6 +26,8 @@ from lasgd.library.communication.network.congestion import CongestionWindow, Rat
 
 MIN_CHUNK_BYTES = 2**11
 MAX_CHUNK_BYTES = 2**20
+PACING_INTERVAL_S = 0.02
+"""A stream with a limited rate sends one chunk in this time."""
 MAX_ROUND_TRIP_S = 30.0
 """Timeouts grow with the round trip, which the peer helps to measure. This limit keeps it from
 disabling them."""
@@ -145,6 +148,9 @@ class MessageStream:
         """The recent rate of sending to the peer, as the peer has measured it. It is 0 until it is
         known."""
         self.arrivals = RateMeter()
+        self.max_bytes_per_s = math.inf
+        self.paused_until_s = -math.inf
+        """When `max_bytes_per_s` allows the next chunk."""
 
         # The state of sending.
         self._is_flushing = False
@@ -286,11 +292,15 @@ class MessageStream:
         queue = self.queues[priority]
         message = queue[0]
         ignores_window = priority is Priority.CONTROL and len(message.data) <= MIN_CHUNK_BYTES
-        if not has_room and not ignores_window:
+        if (not has_room or now_s < self.paused_until_s) and not ignores_window:
             return None
         # Chunks are a fraction of the window, so that a control message waits for little data.
-        size = min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(self.window.size_bytes / 8)))
+        size = min(self.window.size_bytes / 8, self.max_bytes_per_s * PACING_INTERVAL_S)
+        size = min(MAX_CHUNK_BYTES, max(MIN_CHUNK_BYTES, int(size)))
         description, content = message.take_chunk(size)
+        # A chunk that is slightly late does not delay the next one.
+        begin_s = max(self.paused_until_s, now_s - PACING_INTERVAL_S / 2)
+        self.paused_until_s = begin_s + len(content) / self.max_bytes_per_s
         if message.offset >= len(message.data):
             queue.popleft()
             message.is_copied.set()

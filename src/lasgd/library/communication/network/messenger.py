@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import socket
 import threading
@@ -156,6 +157,8 @@ class Messenger:
         self._context = zmq.Context(io_threads=1)
         self._listener = self._context.socket(zmq.ROUTER)
         self.max_keepalive_s = KEEPALIVE_S if interfaces.is_loopback(host) else MAX_KEEPALIVE_S
+        self.max_relayed_bytes_per_s = math.inf
+        """The rate of sending to each peer through the relay, which the kernel cannot limit."""
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._authenticator.bind(self._listener, listener, MAX_CHUNK_BYTES)
         self._authenticator.start()
@@ -175,7 +178,7 @@ class Messenger:
         self._max_unread_bytes = _max_unread_bytes()
         self._closed_channels: deque[str] = deque(maxlen=MAX_CLOSED_CHANNELS)
         self._is_closed = self._is_awake = False
-        self._relay_sent_s = self._maintenance_s = 0.0
+        self._sent_s = self._relay_sent_s = self._maintenance_s = 0.0
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._run, name="lasgd-messenger", daemon=True)
         self._thread.start()
@@ -355,13 +358,7 @@ class Messenger:
         if self._relay:
             self._poller.register(self._relay.socket, zmq.POLLIN)
         while not self._is_closed:
-            # This reads a copy of the peers without the lock. It only chooses the poll interval.
-            is_busy = any(
-                not peer.stream.is_idle or not peer.has_answered
-                for peer in list(self._peers.values())
-            )
-            timeout_ms = TICK_MS if is_busy else IDLE_TICK_MS
-            ready = dict(self._poller.poll(timeout_ms))
+            ready = dict(self._poller.poll(self._poll_timeout_ms()))
             try:
                 with self._changed:
                     if ready.pop(self._wakeup_reader.fileno(), None) and not self._is_closed:
@@ -381,6 +378,18 @@ class Messenger:
         with self._changed:
             self._wakeup_writer.close()
         self._context.term()
+
+    def _poll_timeout_ms(self) -> int:
+        timeout_ms = IDLE_TICK_MS
+        # This reads a copy of the peers without the lock. It only chooses the poll interval.
+        for peer in list(self._peers.values()):
+            stream = peer.stream
+            if not stream.is_idle or not peer.has_answered:
+                timeout_ms = min(timeout_ms, TICK_MS)
+            if any(stream.queues) and stream.paused_until_s > self._sent_s:
+                pause_s = stream.paused_until_s - self._sent_s
+                timeout_ms = min(timeout_ms, math.ceil(1000 * pause_s))
+        return timeout_ms
 
     def _receive_packets(self, source: zmq.Socket) -> None:
         incomplete_bytes = sum(peer.stream.incomplete_bytes for peer in self._peers.values())
@@ -462,6 +471,7 @@ class Messenger:
         return not sent_s or now_s - max(sent_s, heard_s) > interval_s
 
     def _send_packets(self, now_s: float) -> None:
+        self._sent_s = now_s
         if now_s >= self._maintenance_s:
             self._maintenance_s = now_s + TICK_MS / 1000
             self._maintain_routes(now_s)
@@ -540,6 +550,7 @@ class Messenger:
         is_working = direct.get(route, 0.0) > since_s
         if has_relay and not is_working:
             route = _RELAY
+        peer.stream.max_bytes_per_s = self.max_relayed_bytes_per_s if route == _RELAY else math.inf
         if route != peer.route:
             peer.route = route
             peer.stream.change_path()

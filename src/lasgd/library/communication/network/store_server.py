@@ -176,9 +176,9 @@ class RequestDispatcher:
         """Passes a new request to the service that handles its operation."""
         service = self._handlers.get(operation)
         if service is None:
-            self._reply(
-                request_id, [REJECTED, b"unknown operation " + repr(operation[:40]).encode()]
-            )
+            remedy = "Use the same lasgd on all machines, and --elastic on all or on none"
+            problem = f"unknown operation {operation[:40]!r}. {remedy}"
+            self._reply(request_id, [REJECTED, problem.encode()])
             return
         try:
             service.handle_request(

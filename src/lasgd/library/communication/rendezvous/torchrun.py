@@ -324,7 +324,7 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> di
         return dist.distributed_c10d._get_default_store()
     require_gloo(
         f"a run with WORLD_SIZE={world_size} and MASTER_ADDR",
-        "Start the script with `lasgd run` instead of torchrun",
+        "Start the script with `lasgd run --elastic` instead of torchrun",
     )
     host = _master_host()
     port = _int_from_environment("MASTER_PORT", 0)

@@ -193,14 +193,6 @@ class Peers:
         self._read_notices(0.0)
         return self._is_aborted or any(self._departed.copy().values())
 
-    def reasons_for_leaving(self) -> dict[int, str]:
-        """Returns the `reason` of each rank that is known to have called `leave`."""
-        reasons = {}
-        for rank, notice in self._departed.copy().items():
-            if notice.startswith(_LEFT):
-                reasons[rank] = notice.removeprefix(_LEFT).removesuffix(".")
-        return reasons
-
     def failure(self, details: str, culprits: Sequence[int] = ()) -> PeerError:
         """Tells the other ranks that the current operation has failed, and returns the error."""
         error = PeerError(f"{self._operation}{details}")

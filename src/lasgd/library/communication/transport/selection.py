@@ -9,7 +9,7 @@ import os
 import socket
 from dataclasses import dataclass
 
-from lasgd.library.common.errors import ConfigurationError, PeerError
+from lasgd.library.common.errors import ConfigurationError
 from lasgd.library.common.rank_state_file import detail_level
 from lasgd.library.common.torch_distributed import gloo_build, require_gloo
 from lasgd.library.communication.network import interfaces
@@ -117,20 +117,17 @@ def _reaches_all(peers: Peers) -> bool:
     return True
 
 
-def create_messenger(relay: str, secret: Secret) -> Messenger:
-    """Returns a messenger that uses the store server at `relay`, and listens on the route to it.
+def create_messenger(relay: str, secret: Secret, host: str = "") -> Messenger:
+    """Returns a messenger that uses the store server at `relay`, and listens on `host`.
+
+    The default is the address of the route to `relay`.
 
     It listens on the first free port from LASGD_PEER_PORT on, if that is set. LASGD_PEER_ADDRESS is
     the HOST:PORT that is mapped to LASGD_PEER_PORT, and likewise for the following ports. Raises
     ConfigurationError.
     """
     first_port, public = _configured_peer_address()
-    try:
-        host = interfaces.local_address(parse_address(relay)[0], interfaces.configured_interface())
-    except PeerError:
-        if interfaces.configured_interface():
-            raise
-        host = interfaces.LOOPBACK  # the caller's requests report that the server is unreachable
+    host = host or interfaces.listening_address(parse_address(relay)[0])
     create = functools.partial(Messenger, secret, host, relay, gloo_build=gloo_build())
     if not first_port:
         return create()

@@ -207,19 +207,14 @@ class RoundTimeModel:
 class CommunicationController:
     """Keeps rounds one or a few local steps long, with as little compression as possible."""
 
-    def __init__(
-        self, wire: str, fragments: int, elements: int, itemsize: int, allows_sparse: bool = True
-    ):
-        """The model has `elements` values of `itemsize` bytes each.
-
-        Without `allows_sparse`, "auto" chooses only between the dense formats.
-        """
+    def __init__(self, wire: str, fragments: int, elements: int, itemsize: int):
+        """The model has `elements` values of `itemsize` bytes each."""
         self._requested_wire = wire
         self._elements = elements
         self._itemsize = itemsize
         self._may_be_sparse = wire == "sparse"
         if wire == "auto":
-            self._may_be_sparse = allows_sparse and elements >= MIN_SPARSE_ELEMENTS
+            self._may_be_sparse = elements >= MIN_SPARSE_ELEMENTS
         self.wire = "fp32" if wire == "auto" else wire
         self.index_bits = MIN_INDEX_BITS
         self.fragments = fragments

@@ -103,7 +103,6 @@ class SharedRunState:
         weights_by_shard: bool = False,
         has_outer_momentum: bool = True,
         speeds: SpeedWeighting | None = None,
-        allows_sparse: bool = True,
     ):
         """Creates the state of a run that has not started yet.
 
@@ -122,7 +121,6 @@ class SharedRunState:
             weights_by_shard: Whether `local_scaling` instead makes all ranks' data count equally.
             has_outer_momentum: Whether the mean has momentum, on which those weights depend.
             speeds: Another rule for the ranks' weights in the mean.
-            allows_sparse: Whether "auto" may choose the sparse format.
         """
         self.budget = RunBudget(samples, seconds)
         self.round = 0
@@ -142,7 +140,7 @@ class SharedRunState:
         self.speeds = speeds or SpeedWeighting(weights_by_speed, has_outer_momentum)
         self.pace = RoundPace(steps_per_round)
         self.round_format = RoundFormat(
-            CommunicationController(wire, fragments, *model_size, allows_sparse),
+            CommunicationController(wire, fragments, *model_size),
             self.membership,
             self.pace,
             may_compress=wire != "fp32",

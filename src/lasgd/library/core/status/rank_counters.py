@@ -130,10 +130,6 @@ class RankCounters:
         """Corrects the sample count, in which each step has `batch_size`. It may be negative."""
         self.samples += samples
 
-    def set_batch_size(self, batch_size: int) -> None:
-        """Sets the samples that each of the following steps counts."""
-        self.batch_size = batch_size
-
     def add_wait(self, seconds: float) -> None:
         """Counts time for which the training thread has waited."""
         self.waited_s += seconds

@@ -54,7 +54,6 @@ class RankMetricField(IntEnum):
     # hash of the rank's first batch; 0: unknown
     FIRST_BATCH = len(RankStatusField) + len(STATISTIC_COLUMNS)
     LEARNING_RATE = auto()  # if it changes in every step; 0: unknown
-    UPDATE_SIZE = auto()  # of a helper of an unchanged program, in this round; 0: unknown
 
 
 SAMPLER_COLUMN = max(RankMetricField) + 1
@@ -92,7 +91,6 @@ _RANGES = {
     **{name: _Range(-each.limit, each.limit) for name, each in SHARED_STATISTICS.items()},
     "FIRST_BATCH": _COUNT,
     "LEARNING_RATE": _ANY,
-    "UPDATE_SIZE": _ANY,
     "DATASET_SIZE": _COUNT,
     "DATASET_HASH": _COUNT,
     # The fields of SamplerReport
@@ -148,33 +146,21 @@ def header_row(
     )
 
 
-class RoundReport(NamedTuple):
-    """The values of a real rank's row that its communicator collects just before a round."""
-
-    update_size: float = 0.0
-    sampler: tuple[float, ...] = ()  # empty without a sample schedule
-
-
-NO_REPORT = RoundReport()
-
-
 def full_row(
     counters: RankCounters,
     weight: float,
     health: Health,
     round_s: float,
     is_typical: bool,
-    report: RoundReport = NO_REPORT,
+    sampler: tuple[float, ...] = NO_SAMPLER,
 ) -> tuple[float, ...]:
     """Returns a real rank's row: `header_row`, then the monitoring and sampler columns."""
-    sampler = report.sampler or NO_SAMPLER
     statistics = [statistic.read(counters) for statistic in SHARED_STATISTICS.values()]
     return (
         *header_row(counters, weight, health, round_s, is_typical),
         *statistics,
         counters.first_batch,
         counters.scheduled_lr,
-        report.update_size,
         *sampler,
     )
 

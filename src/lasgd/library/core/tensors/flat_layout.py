@@ -234,22 +234,12 @@ class ModelFragment:
 class FlatLayout:
     """The position of each averaged parameter and buffer of `model` in one flat vector."""
 
-    def __init__(
-        self,
-        model: nn.Module,
-        optimized: Iterable[Tensor] | None = None,
-        includes_frozen: bool = False,
-    ):
-        """Places the buffers and the trainable parameters, or only those that are `optimized`.
-
-        With `includes_frozen`, it places all parameters.
-        """
+    def __init__(self, model: nn.Module, optimized: Iterable[Tensor] | None = None):
+        """Places the buffers and the trainable parameters, or only those that are `optimized`."""
         self.local = local_names(model)
         """The names of the tensors of which every rank keeps its own values."""
         self._parameters, buffers = _model_tensors(model, self.local)
-        parameters = self._parameters
-        if not includes_frozen:
-            parameters = _trained_parameters(parameters, optimized)
+        parameters = _trained_parameters(self._parameters, optimized)
         if not parameters:
             raise ConfigurationError(
                 "the model has no trainable floating-point parameter; there is nothing to average"

@@ -64,12 +64,8 @@ class LocalScaling(NamedTuple):
     """A further factor of the learning rate."""
     is_sparse: bool = False
     """Whether the rounds are sparse."""
-    is_averaged: bool = True
-    """If False, the rank trains alone, with the user's hyperparameters."""
     is_by_shard: bool = False
     """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
-    beta_exponent: float | None = None
-    """If it is given, Adam has the user's betas to this power, in place of the local ones."""
     is_amplified: bool = True
     """If False, the run has given up outer momentum, so local steps have their full length."""
 

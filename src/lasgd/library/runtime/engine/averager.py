@@ -42,10 +42,11 @@ from lasgd.library.core.tensors.stream_fences import StagingBuffer
 T = TypeVar("T")
 
 MAX_SEGMENTS = 8
-PIPELINED_SEGMENT_BYTES = 2**14
+PIPELINED_SEGMENT_BYTES = 2**17
 SEQUENTIAL_SEGMENT_BYTES = 2**20
 """A compressed round is split into segments of at least this many bytes per peer. Between sites,
-that keeps the link busy. With Gloo, it limits the temporary memory."""
+that keeps the link busy. With Gloo, it limits the temporary memory. Each segment takes about a
+millisecond of CPU time, however small it is."""
 
 
 MIN_BUFFER_BLOCK = 1024

@@ -18,10 +18,9 @@ MAX_SHARE_BEFORE_TRAINING = 0.05
 """The fraction that the averages may take while the needs of the script are unknown."""
 
 
-def should_offload(layout: FlatLayout, averages_on: str, fragments: int, has_trained: bool) -> bool:
+def should_offload(layout: FlatLayout, averages_on: str, fragments: int) -> bool:
     """Returns whether a new replica keeps its averages on the host, and its model on a GPU.
 
-    `has_trained` says whether the optimizer's state and the activations have been allocated.
     Raises ConfigurationError if the averages must be on a device that does not support that.
     """
     device = layout.device
@@ -40,6 +39,6 @@ def should_offload(layout: FlatLayout, averages_on: str, fragments: int, has_tra
     if memory is None:
         return True
     needed_bytes = estimate_device_bytes(layout, fragments)
-    if not has_trained and needed_bytes > MAX_SHARE_BEFORE_TRAINING * memory.capacity_bytes:
+    if needed_bytes > MAX_SHARE_BEFORE_TRAINING * memory.capacity_bytes:
         return True
     return memory.peak_reserved_bytes + needed_bytes > MAX_USE * memory.capacity_bytes

@@ -19,7 +19,7 @@ from lasgd.library.core.collectives.algorithm_requests import (
     RoundPurpose,
 )
 from lasgd.library.core.status.replica_health import Health
-from lasgd.library.core.status.status_header import RoundReport, full_row, own_header
+from lasgd.library.core.status.status_header import NO_SAMPLER, full_row, own_header
 from lasgd.library.runtime.engine.averager import Averager
 from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager
@@ -40,7 +40,6 @@ class RoundExecutor:
         # The next header reports these two about the previous round, which measures the link.
         self._round_s = 0.0
         self._is_typical = False
-        self._update_size = 0.0  # which only `GuardedRounds` measures
         self._warnings = RoundWarnings(context.group.rank, context.run_state)
 
     def schedule(self, delay_s: float) -> float:
@@ -103,8 +102,14 @@ class RoundExecutor:
         sampler_report = ()
         if context.shared_data is not None:
             sampler_report = context.shared_data.report(time.perf_counter())
-        report = RoundReport(self._update_size, sampler_report)
-        row = full_row(counters, sent.weight, health, self._round_s, self._is_typical, report)
+        row = full_row(
+            counters,
+            sent.weight,
+            health,
+            self._round_s,
+            self._is_typical,
+            sampler_report or NO_SAMPLER,
+        )
         return own_header(context.run_state.members, context.group.rank, row)
 
     def _remember_duration(

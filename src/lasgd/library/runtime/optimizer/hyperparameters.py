@@ -260,15 +260,11 @@ class HyperparameterOverride(RuntimeComponent):
     ) -> dict[str, Any]:
         """Returns the local values, with this rank's factor of the learning rate."""
         scaling = self._scaling()
-        if not scaling.is_averaged:
-            return {}
         if rule_of(optimizer) is Rule.UNCHANGED and not scaling.is_by_shard:
             return {}
         if not scaling.is_amplified:
             momentum = 0.0
         values = self._local_values(optimizer, group, momentum)
-        if scaling.beta_exponent is not None and "betas" in values:
-            values["betas"] = tuple(beta**scaling.beta_exponent for beta in group["betas"])
         lr_scale = scaling.lr_scale
         if momentum and self._shortens_steps(scaling):
             lr_scale /= self.extra_gain()

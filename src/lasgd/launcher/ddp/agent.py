@@ -1,0 +1,208 @@
+"""One machine's part in the run of a DDP program: it joins each attempt, and starts its ranks."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import signal
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import NamedTuple, NoReturn
+
+from lasgd.ddp.messages import report
+from lasgd.launcher.ddp.differences import digest_parts
+from lasgd.launcher.ddp.heartbeat import WAITING_INTERVAL_S, Heartbeat, wait_reply
+from lasgd.launcher.ddp.program_hooks import NESTED_LAUNCHER
+from lasgd.launcher.ddp.rendezvous import LINGER_S, Assignment, Machine, Outcome
+from lasgd.launcher.ddp.worker_group import WorkerGroup
+from lasgd.launcher.network.invitation import PROBE_TIMEOUT_S, Invitation
+from lasgd.launcher.network.reachability import UnreachableError
+from lasgd.launcher.processes.command_process import SHELL_SIGNAL_OFFSET
+from lasgd.launcher.processes.gpus import visible_gpus
+from lasgd.launcher.processes.program_command import ProgramCommand
+from lasgd.library.common.errors import ConfigurationError, PeerError, format_count
+from lasgd.library.common.protocol import require
+from lasgd.library.communication.network.interfaces import listening_address
+from lasgd.library.communication.network.sockets import format_address, parse_address
+from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
+from lasgd.library.system.host import host_name
+from lasgd.library.system.ports import reserve_port
+from lasgd.library.system.signals import signal_name
+
+ANNOUNCE_AFTER_S = 2.0
+RETRY_INTERVAL_S = 1.0
+STOP_GRACE_S = 30.0
+"""After Ctrl-C or SIGTERM, the ranks get as long to save a checkpoint as under torchrun."""
+FAILURE_GRACE_S = 5.0
+
+
+class Job(NamedTuple):
+    """The options of one machine."""
+
+    command: ProgramCommand
+    ranks: int | None
+    wait_s: float
+    keeps_backend: bool
+    allows_differences: bool
+
+
+class Agent:
+    """Runs a job on this machine. Only the main thread may use it."""
+
+    def __init__(
+        self, job: Job, invitation: Invitation, position: int, name: str = "", address: str = ""
+    ):
+        """Under --hosts, `name` is the host's, and `address` is where other ranks may reach it."""
+        self._job = job
+        self._invitation = invitation
+        self._position = position
+        self._uses_ssh = bool(name)
+        self._is_quiet = self._uses_ssh and position > 0  # all hosts print to one terminal
+        self._name = name or host_name()
+        self._address = address or listening_address(parse_address(invitation.address)[0])
+        self._ranks = job.ranks or max(1, len(visible_gpus()))
+        self._parts = digest_parts(job.command.words, job.command.is_module)
+        self._said = ""
+
+    def wait_ended(self) -> Outcome:
+        """Returns the outcome of the last attempt. Raises LasgdError if one cannot begin."""
+        wait_s = self._job.wait_s
+        if self._position > 0 and not self._uses_ssh:
+            self._wait_reachable(time.perf_counter() + wait_s)
+        while True:
+            with ExitStack() as stack:
+                address, secret, *_ = self._invitation
+                # A tunnel that refuses connections has been closed for good.
+                client = StoreClient(address, secret, waits_for_restart=not self._uses_ssh)
+                stack.callback(client.close)
+                machine = self._describe(stack.enter_context(reserve_port()))
+                assignment = self._wait_assigned(client, machine, wait_s)
+                server = "the launcher" if self._uses_ssh else next(iter(assignment.ranks))
+                heartbeat = Heartbeat(client, machine.agent_id, assignment, server)
+                outcome = assignment.outcome or self._wait_attempt(assignment, heartbeat)
+            if not outcome.restarts:
+                return outcome
+            _, max_restarts, wait_s = assignment.settings
+            self._say(outcome.message)
+            self._say(f"restarting all ranks ({assignment.attempt + 1} of {max_restarts})")
+
+    def _wait_reachable(self, deadline_s: float) -> None:
+        """Waits for the first machine's command, which in a sweep may not have started yet."""
+        was_rejected = False
+        while True:
+            try:
+                return self._invitation.wait_checked()
+            except UnreachableError as error:
+                # No cause means that a port mapping has answered in the place of the command.
+                is_alive = isinstance(error.__cause__, ConnectionRefusedError | None)
+                if not is_alive or time.perf_counter() > deadline_s:
+                    raise
+                self._say(
+                    f"waiting for the first machine's command at {self._invitation.address}. If "
+                    f"that is running, then {error}"
+                )
+            except ConfigurationError:
+                if was_rejected:
+                    raise
+                was_rejected = True  # the previous run may have ended during the handshake
+            time.sleep(RETRY_INTERVAL_S)
+
+    def _describe(self, port: int) -> Machine:
+        return Machine(
+            position=self._position,
+            name=self._name[:64],
+            place=hashlib.sha256(os.fsencode(f"{self._address} {os.getcwd()}")).hexdigest(),
+            agent_id=os.urandom(8).hex(),
+            ranks=self._ranks,
+            address=format_address(self._address, port),
+            command=self._parts,
+            keeps_backend=self._job.keeps_backend,
+            allows_differences=self._job.allows_differences,
+        )
+
+    def _wait_assigned(self, client: StoreClient, machine: Machine, wait_s: float) -> Assignment:
+        begin_s = time.perf_counter()
+        while True:
+            problem = "the other machines have not joined, or are in another run"
+            try:
+                assignment = wait_reply(
+                    client, "join ddp", machine, timeout_s=PROBE_TIMEOUT_S, schema=Assignment | None
+                )
+                if assignment:
+                    is_valid = assignment.ranks.get(assignment.name) == machine.ranks
+                    require(is_valid, "the first machine", "the ranks", "they are not ours")
+                    return assignment
+            except TimeoutError:
+                problem = f"the first machine does not respond at {client.address}"
+            waited_s = time.perf_counter() - begin_s
+            if waited_s > wait_s:
+                raise PeerError(f"after {wait_s:g} s, {problem}. Start all commands again")
+            if waited_s > ANNOUNCE_AFTER_S:
+                self._say(f"waiting for up to {wait_s:g} s until all machines have joined")
+            time.sleep(WAITING_INTERVAL_S)
+
+    def _wait_attempt(self, assignment: Assignment, heartbeat: Heartbeat) -> Outcome:
+        if assignment.attempt == 0:
+            self._say(describe_start(assignment.ranks))
+        workers = WorkerGroup(assignment, self._invitation, self._address, self._job.keeps_backend)
+        with closing(workers):
+            try:
+                workers.start(self._job.command)
+                own = None
+                while not (outcome := heartbeat.wait_outcome(POLL_INTERVAL_S)):
+                    if own is None and (own := workers.poll()):
+                        heartbeat.report(own)
+                    if own and own.exit_code:  # the rendezvous may be out of reach for long
+                        workers.wait_stopped(signal.SIGTERM, FAILURE_GRACE_S)
+            except SystemExit as request:
+                outcome = stopped(request, assignment.name)
+                heartbeat.report(outcome)
+            signum = outcome.exit_code - SHELL_SIGNAL_OFFSET
+            if signum in (signal.SIGINT, signal.SIGTERM):
+                workers.wait_stopped(signum, STOP_GRACE_S)
+            workers.wait_stopped(signal.SIGTERM, FAILURE_GRACE_S)
+            heartbeat.wait_outcome(LINGER_S)
+            if outcome.exit_code == 0 and workers.were_independent:
+                self._say("the ranks ran independently, because none has called init_process_group")
+        return outcome
+
+    def _say(self, message: str) -> None:
+        if message != self._said and not self._is_quiet:
+            self._said = message
+            report(message)
+
+
+def describe_start(ranks: dict[str, int]) -> str:
+    """Returns the line that names the machines, and reminds the user of the batch size."""
+    total = sum(ranks.values())
+    first, own = next(iter(ranks.items()))
+    if len(ranks) == 1:
+        return f"starting {format_count(total, 'rank')}. --machines or --hosts adds machines"
+    machines = ", ".join(f"{count} on {name}" for name, count in ranks.items())
+    return (
+        f"starting {total} ranks: {machines}. Most trainers take the batch size per rank, so "
+        f"divide it or the accumulation by {total / own:.3g} to keep the total of {first} alone"
+    )
+
+
+def check_command(command: ProgramCommand) -> None:
+    """Raises ConfigurationError for torchrun, which might wait for its own rendezvous first."""
+    modules = {"torch.distributed.run", "torch.distributed.launch"}
+    if Path(command.words[0]).stem == "torchrun" or modules.intersection(command.words):
+        raise ConfigurationError(NESTED_LAUNCHER)
+
+
+def exit_on_signal(signum: int, frame: object) -> NoReturn:
+    """A handler that raises SystemExit. A second Ctrl-C raises it again, and skips any waiting."""
+    if signum != signal.SIGINT:  # `timeout` and closing terminals send their signals twice
+        signal.signal(signum, signal.SIG_IGN)
+    raise SystemExit(SHELL_SIGNAL_OFFSET + signum)
+
+
+def stopped(request: SystemExit, name: str) -> Outcome:
+    """Returns the outcome of a run that `exit_on_signal` has ended on the machine `name`."""
+    code = request.args[0]
+    cause = signal_name(code - SHELL_SIGNAL_OFFSET).replace("SIGINT", "Ctrl-C")
+    return Outcome(code, f"{cause} on {name} has stopped the run")

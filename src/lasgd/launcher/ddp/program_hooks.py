@@ -1,0 +1,129 @@
+"""What `lasgd run` changes in each Python process of a DDP program.
+
+It replaces two public names of PyTorch, `DistributedDataParallel` and `init_process_group`. It also
+checks at the first optimizer step that the program is distributed, and records its exception.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any, NoReturn
+
+from lasgd.ddp import patching
+from lasgd.ddp.messages import report
+from lasgd.launcher.processes.rank_process import ERROR_FILE, exit_immediately, record_error
+from lasgd.library.common.errors import ConfigurationError, LasgdError
+from lasgd.library.common.import_hooks import after_import
+from lasgd.library.common.rank_state_file import announce_process
+from lasgd.library.communication.backend.launch import Launch
+
+INITIALIZED_FILE = "initialized"
+REFUSAL_FILE = "refusal"
+"""The files in `Launch.folder` by which a rank informs its launcher."""
+RANK_PID = "LASGD_RANK_PID"
+"""The variable with the ID of the process that has initialized. Its children inherit it."""
+
+NESTED_LAUNCHER = (
+    "the command starts or numbers its own ranks, but lasgd run has that task. Remove torchrun, or "
+    "make the program one process that reads RANK and WORLD_SIZE (Accelerate: --num_processes 1)"
+)
+NOT_DISTRIBUTED = (
+    "the program takes an optimizer step without distributed training, so every rank would train "
+    "its own model. Switch on its DistributedDataParallel mode, or call lasgd.attach in its loop "
+    "and use `lasgd run --elastic`"
+)
+WITHOUT_DDP = (
+    "training without LASGD, because the program does not use DistributedDataParallel. Only its "
+    "own collectives synchronize the ranks, as with FSDP or DeepSpeed, and wait for the network"
+)
+
+
+def install() -> None:
+    """Makes the changes once PyTorch has been imported."""
+    if launch := Launch.from_environment():
+        sys.excepthook = functools.partial(_on_exception, launch, sys.excepthook)
+        after_import("torch", functools.partial(_ProgramHooks, launch))
+
+
+class _ProgramHooks:
+    def __init__(self, launch: Launch, torch: Any):
+        from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+        self._launch = launch
+        self._torch = torch
+        self._has_stepped = False
+        if os.environ.get("TORCHELASTIC_RUN_ID", launch.run_id) != launch.run_id:
+            _refuse(launch, NESTED_LAUNCHER)
+        register_optimizer_step_pre_hook(self._before_step)
+        dist = torch.distributed
+        if dist.is_available():
+            patching.install()
+            self._original = dist.init_process_group
+            replacement = functools.wraps(self._original)(functools.partial(self._initialize))
+            dist.init_process_group = replacement
+            dist.distributed_c10d.init_process_group = replacement
+
+    def _initialize(self, *args: Any, **kwargs: Any) -> None:
+        launch = self._launch
+        dist = self._torch.distributed
+        arguments = inspect.signature(self._original).bind(*args, **kwargs).arguments
+        place = {"rank": launch.rank, "world_size": len(launch.hosts)}
+        for name, expected in place.items():
+            given = arguments.get(name, -1)
+            if given == -1:
+                given = int(os.environ.get(name.upper(), expected))
+            if given != expected:
+                _refuse(launch, NESTED_LAUNCHER)
+        os.environ[RANK_PID] = str(os.getpid())
+        Path(launch.folder, INITIALIZED_FILE).touch()
+        announce_process()
+
+        if launch.relay and not dist.is_initialized():  # PyTorch refuses a second call
+            from lasgd.library.communication.backend.initialization import BACKEND, GroupFactory
+
+            timeout = arguments.get("timeout") or dist.default_pg_timeout
+            store = GroupFactory(launch, arguments.get("backend"), timeout).store
+            arguments = place | {"backend": BACKEND, "store": store, "timeout": timeout}
+        self._original(**arguments)
+
+    def _before_step(self, *_: Any) -> None:
+        if self._has_stepped:
+            return
+        self._has_stepped = True
+        if len(self._launch.hosts) == 1:
+            announce_process()
+        elif RANK_PID not in os.environ:
+            _refuse(self._launch, NOT_DISTRIBUTED)
+        elif _is_rank() and os.environ.get("LOCAL_RANK") == "0":
+            from lasgd.ddp.wrapper import DistributedDataParallel
+
+            if not DistributedDataParallel._is_in_use:
+                report(WITHOUT_DDP)
+
+
+def _is_rank() -> bool:
+    return os.environ.get(RANK_PID) == str(os.getpid())
+
+
+def _on_exception(launch: Launch, previous: Any, kind: type, error: Any, traceback: Any) -> None:
+    if isinstance(error, ConfigurationError):
+        _refuse(launch, str(error))
+    # A parent, such as `accelerate launch`, only raises that its child has failed.
+    if _is_rank() or not os.path.exists(os.environ.get(ERROR_FILE, "")):
+        record_error(error)
+    if not isinstance(error, LasgdError | KeyboardInterrupt):  # which the launcher prints
+        previous(kind, error, traceback)
+
+
+def _refuse(launch: Launch, message: str) -> NoReturn:
+    """Makes the launcher end the run. The program could catch an exception, and continue."""
+    os.environ[ERROR_FILE] = str(Path(launch.folder, REFUSAL_FILE))
+    record_error(ConfigurationError(message))
+    # The launcher usually ends this process first, so that its parent prints no traceback.
+    time.sleep(1.0)
+    exit_immediately(2)

@@ -1,0 +1,237 @@
+"""The first machine's service, which starts each attempt of a DDP program and decides its outcome.
+
+An agent repeats "join" until it gets an `Assignment`, and then "report" until it gets an `Outcome`.
+An attempt succeeds when all machines have succeeded, and fails with the first failure.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Annotated, NamedTuple
+
+from msgspec import Meta
+
+from lasgd.launcher.ddp.differences import find_differences
+from lasgd.library.common.errors import LasgdError
+from lasgd.library.common.protocol import (
+    MAX_TEXT_LENGTH,
+    Address,
+    Count,
+    Label,
+    RandomId,
+    Seconds,
+    check_protocol,
+    decode,
+    decode_text,
+    encode,
+)
+from lasgd.library.communication.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
+
+MAX_MACHINES = 1024
+MAX_LOCAL_RANKS = 256
+LINGER_S = 3.0
+"""After a failure, the server stays this long for the machines that have not learned of it."""
+REFUSED = 2
+"""The exit code for a mistake in the command or the program."""
+
+LocalRanks = Annotated[int, Meta(ge=1, le=MAX_LOCAL_RANKS)]
+
+
+class RunSettings(NamedTuple):
+    """What the first machine decides for all."""
+
+    machines: Count
+    max_restarts: Count
+    timeout_s: Seconds
+
+
+class Machine(NamedTuple):
+    """An agent's request to join. The first fields order the machines, equally in each attempt."""
+
+    position: Count
+    """0 for the machine of rank 0."""
+    name: Label
+    place: Label
+    """A digest of its address and its folder."""
+    agent_id: RandomId
+    """It is new in every attempt."""
+    ranks: LocalRanks
+    address: Address
+    """Where it could host PyTorch's own store."""
+    command: dict[str, Label]
+    """The result of `digest_parts`."""
+    keeps_backend: bool
+    allows_differences: bool
+
+
+class Outcome(NamedTuple):
+    """How an attempt has ended, or the ranks of one machine."""
+
+    exit_code: Annotated[int, Meta(ge=0, le=255)] = 0
+    message: str = ""
+    restarts: bool = False
+    """Whether another attempt follows. In a report, whether that might help."""
+
+
+_Report = tuple[RandomId, Outcome | None]
+
+
+class Assignment(NamedTuple):
+    """A machine's place in an attempt."""
+
+    settings: RunSettings
+    run_id: RandomId
+    attempt: Count
+    ranks: Annotated[dict[str, LocalRanks], Meta(max_length=MAX_MACHINES)]
+    """The number of ranks of each machine, by a unique name and in rank order."""
+    name: str
+    master_address: Address
+    outcome: Outcome | None
+    """If there is one already, no rank is started."""
+
+
+@dataclass
+class _Attempt:
+    number: int
+    names: dict[str, str] = field(default_factory=dict)  # by agent, like the rest
+    machines: dict[str, Machine] = field(default_factory=dict)
+    heard_s: dict[str, float] = field(default_factory=dict)  # until the agent has succeeded
+    informed: set[str] = field(default_factory=set)
+    outcome: Outcome | None = None
+
+
+class Rendezvous:
+    """Runs on the store server's thread. Other threads may use what is not part of a service."""
+
+    operations: Collection[str] = ("join ddp", "report ddp")
+
+    def __init__(self, settings: RunSettings, now_s: Callable[[], float] = time.perf_counter):
+        self.settings = settings
+        self._now_s = now_s
+        self._run_id = os.urandom(8).hex()
+        self._current = _Attempt(0)
+        self._attempts: dict[str, _Attempt | None] = {}  # by agent; None while it waits
+        self._stop: Outcome | None = None
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """The outcome of the last attempt, once no other one follows."""
+        return self._current.outcome
+
+    def stop(self, outcome: Outcome) -> None:
+        """Ends the run at the next tick, unless it has ended."""
+        self._stop = self._stop or outcome
+
+    def wait_informed(self) -> list[int]:
+        """Waits until the machines know the `outcome`. Returns the positions of those that do."""
+        attempt = self._current
+        # After a success, an outage must not make the others believe in a failure.
+        linger_s = self.settings.timeout_s if self.outcome == Outcome() else LINGER_S
+        deadline_s = time.perf_counter() + linger_s
+        while len(attempt.informed) < len(attempt.names) and time.perf_counter() < deadline_s:
+            time.sleep(POLL_INTERVAL_S)
+        return [attempt.machines[agent].position for agent in attempt.informed.copy()]
+
+    def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback) -> None:
+        """Implements `StoreService.handle_request`. The arguments are a version and a message."""
+        if len(arguments) != 2:
+            raise RequestRejected(f"{operation} takes two arguments")
+        try:
+            check_protocol(decode_text(arguments[0]), "the joining machine")
+            if operation == "join ddp":
+                result = self._join(decode(arguments[1], "an agent", operation, schema=Machine))
+            else:
+                result = self._record(*decode(arguments[1], "an agent", operation, schema=_Report))
+        except LasgdError as error:
+            raise RequestRejected(str(error)) from error
+        reply([encode(result)])
+
+    def tick(self, now_s: float) -> None:
+        """Ends the attempt if it was stopped, or if a machine is silent."""
+        attempt = self._current
+        if self._stop:
+            self._decide(attempt, self._stop)
+        for agent, heard_s in attempt.heard_s.items():
+            if now_s - heard_s > self.settings.timeout_s:
+                self._decide(attempt, silence(attempt.names[agent], self.settings.timeout_s))
+
+    def _join(self, machine: Machine) -> Assignment | None:
+        agent = machine.agent_id
+        if not (self._current.names or self.outcome or self._attempts.get(agent)):
+            self._add(self._current, machine)
+        attempt = self._attempts.get(agent)
+        if attempt is None:
+            return None
+        ranks = {name: attempt.machines[each].ranks for each, name in attempt.names.items()}
+        return Assignment(
+            self.settings,
+            self._run_id,
+            attempt.number,
+            ranks,
+            attempt.names[agent],
+            min(attempt.machines.values()).address,
+            self._record(agent, None),
+        )
+
+    def _add(self, attempt: _Attempt, machine: Machine) -> None:
+        if machine.agent_id not in self._attempts:
+            self._attempts[machine.agent_id] = None
+            # Some of the others may have given up. Those that have not will ask again.
+            attempt.machines.clear()
+        attempt.machines[machine.agent_id] = machine
+        machines = sorted(attempt.machines.values())[: self.settings.machines]
+        if len(machines) < self.settings.machines or machines[0].position != 0:
+            return
+        for index, each in enumerate(machines):
+            is_taken = each.name in attempt.names.values()
+            attempt.names[each.agent_id] = f"{each.name}#{index + 1}" if is_taken else each.name
+            attempt.heard_s[each.agent_id] = self._now_s()
+            self._attempts[each.agent_id] = attempt
+            if problem := _compare(machines[0], each):
+                names = f"{machines[0].name} and {attempt.names[each.agent_id]}"
+                self._decide(attempt, Outcome(REFUSED, f"{names} differ in {problem}"))
+
+    def _record(self, agent: str, own: Outcome | None) -> Outcome | None:
+        attempt = self._attempts.get(agent)
+        if attempt is None:
+            return Outcome(1, "the first machine has ended this run, and has begun another one")
+        if own is None:
+            attempt.heard_s[agent] = self._now_s()
+        else:
+            attempt.heard_s.pop(agent, None)
+            if own.exit_code or not attempt.heard_s:
+                self._decide(attempt, own)
+        if attempt.outcome:
+            attempt.informed.add(agent)
+        return attempt.outcome
+
+    def _decide(self, attempt: _Attempt, outcome: Outcome) -> None:
+        if attempt.outcome is None:
+            restarts = outcome.restarts and attempt.number < self.settings.max_restarts
+            if restarts:  # this comes first, so that `outcome` never shows a restart
+                self._current = _Attempt(attempt.number + 1)
+            message = outcome.message[:MAX_TEXT_LENGTH]
+            attempt.outcome = Outcome(outcome.exit_code, message, restarts)
+
+
+def silence(name: str, timeout_s: float) -> Outcome:
+    """Returns the outcome of an attempt in which the machine `name` has become silent."""
+    message = (
+        f"{name} has not responded for {timeout_s:g} s, so it is cut off or frozen, or its command "
+        "was killed. Check that machine, or raise --timeout"
+    )
+    return Outcome(1, message, restarts=True)
+
+
+def _compare(first: Machine, other: Machine) -> str:
+    """Returns in what two machines differ and the remedy, or ""."""
+    if first.keeps_backend != other.keeps_backend:
+        return "--keep-backend. Give it to all machines or to none"
+    parts = find_differences(first.command, other.command)
+    if not parts or first.allows_differences or other.allows_differences:
+        return ""
+    return f"{', '.join(parts)}. Use the same on all machines, or add --allow-differences"

@@ -1,0 +1,342 @@
+"""The lighthouse's record of the launchers, from which it decides whether the run has succeeded.
+
+The membership service knows only the ranks that have connected. A launcher also knows those that
+failed before that, and how their scripts ended afterwards. Each launcher always has a request open.
+That is its sign of life, and the reply tells it how the run is going and how it has ended. Like the
+membership service, the registry is rebuilt after a restart.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import os
+import queue
+import time
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from lasgd.library.common.errors import MalformedMessageError
+from lasgd.library.common.protocol import (
+    MAX_TEXT_LENGTH,
+    PROTOCOL_VERSION,
+    Count,
+    Label,
+    RandomId,
+    Rank,
+    Text,
+    decode,
+    decode_text,
+    encode,
+)
+from lasgd.library.communication.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.library.communication.rendezvous.membership_messages import MAX_RANKS, Ranks
+from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.library.system.host import MAX_HOST_NAME_LENGTH, host_name
+
+MachineState = Literal["running", "finished", "left", "failed", "lost"]
+"""Whether a machine has ranks, or else how they have ended. One that stops reporting while running
+is lost too."""
+
+REPLY_AFTER_S = 3.0
+"""A request is answered after this long, unless the run enters another phase before."""
+SILENT_TIMEOUT_S = 20.0
+"""A machine counts as absent after this long without a request, or without a reply."""
+OUTAGE_TIMEOUT_S = 120.0
+"""The outcome of a run waits this long for a silent machine, because the network may recover."""
+CLOSED_TIMEOUT_S = 4.0
+"""The same if its connection was closed, which usually means that its command was killed."""
+MAX_MACHINES = 1024
+
+
+class MachineReport(Struct, frozen=True, omit_defaults=True):
+    """The request of a launcher."""
+
+    connection: RandomId
+    host: Label = ""
+    place: Label = ""
+    """A digest of its host and its folder, by which a command that is repeated keeps its name."""
+    state: MachineState = "running"
+    reason: Text = ""
+    """Why it is no longer running."""
+    exit_codes: Annotated[Sequence[tuple[Rank, int | None]], Meta(max_length=MAX_RANKS)] = ()
+    """Every rank that the launcher has started, with its exit code, or with None while it runs."""
+    leader: Rank | None = None
+    """The rank whose script is expected to save the model, if this machine has finished the run."""
+    version: Count = 0
+    """The number of changes so far. Two threads send reports, so they can overtake each other."""
+    known_phase: tuple[bool, bool, bool] | None = None
+    """The reply is delayed for as long as this is the `RunStatus.phase`."""
+
+
+class RunStatus(Struct, frozen=True, omit_defaults=True):
+    """The reply to a launcher."""
+
+    protocol: Count
+    exit_code: int | None = None
+    summary: Text = ""
+    """The outcome of the run once that is decided, and why it has failed."""
+    has_started: bool = False
+    has_ended: bool = False
+    """Whether training has finished. The scripts may still be running."""
+    host_ranks: Ranks = msgspec.field(default_factory=list)
+    """The ranks that are running on the machine of the lighthouse, and would be lost with it."""
+
+    @property
+    def phase(self) -> tuple[bool, bool, bool]:
+        """The part of the status whose changes launchers learn at once."""
+        return self.has_started, self.has_ended, self.exit_code is not None
+
+
+def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str | None:
+    """Returns why the run has failed, "" if it has not, or None while that is undecided.
+
+    Args:
+        machines: The latest reports. Those of machines that are no longer running are in the order
+            of their ends.
+        missing_for_start: How many more running machines the run needs to start. It is 0 once it
+            has started.
+    """
+    failures = [machine.reason for machine in machines if machine.state == "failed"]
+    if missing_for_start > 0 and failures:
+        return f"the run cannot start, because a machine has failed: {failures[0]}"
+    leaders = [machine.leader for machine in machines if machine.leader is not None]
+    if leaders:
+        # The leader's script saves the model, so its end decides, whatever the others have done.
+        return _judge_script(machines, leaders[-1])
+    states = [machine.state for machine in machines]
+    if "finished" in states:
+        return ""
+    if "running" in states:
+        return None
+    if not machines or states[-1] == "left":
+        return ""
+    reason = machines[-1].reason or "its ranks were lost"
+    return f"no machine has finished the run. The last one has failed: {reason}"
+
+
+def _judge_script(machines: Sequence[MachineReport], leader: int) -> str | None:
+    """Like `judge_run`. The script of a rank that no launcher has reported counts as succeeded."""
+    for machine in reversed(machines):
+        exit_codes = dict(machine.exit_codes)
+        if leader not in exit_codes:
+            continue
+        if exit_codes[leader] is None and machine.state == "running":
+            return None
+        return "" if exit_codes[leader] == 0 else leader_failure(leader, exit_codes[leader])
+    return ""
+
+
+def leader_failure(leader: int, exit_code: int | None) -> str:
+    """Returns the message for a leader whose script has failed, or has no known `exit_code`."""
+    if exit_code is None:
+        return (
+            f"training has finished, but the connection to the leader, rank {leader}, was lost "
+            "while its script was running. Check on its machine whether the model has been saved"
+        )
+    return (
+        f"training has finished, but the leader, rank {leader}, did not reach the end of its script"
+    )
+
+
+@dataclass
+class _Machine:
+    report: MachineReport
+    name: str
+    seen_s: float = 0.0
+    lost_s: float = 0.0  # when it counts as lost, unless it reports again
+    ended_s: float = math.inf  # when it first reported an end, or was killed
+    is_connected: bool = True
+    reply: ReplyCallback | None = None
+
+    @property
+    def is_present(self) -> bool:
+        return self.is_connected and self.report.state == "running"
+
+
+class MachineRegistry:
+    """Collects the reports of the launchers.
+
+    Runs on the store server's thread. Any thread may read the attributes.
+    """
+
+    operations: Collection[str] = ("machine", "disconnected")
+
+    def __init__(
+        self,
+        membership: MembershipService,
+        machines: int = 1,
+        now_s: Callable[[], float] = time.perf_counter,
+    ):
+        """The run whose ranks `membership` tracks starts when `machines` machines are ready."""
+        self.status = RunStatus(PROTOCOL_VERSION)
+        self.host_connection = os.urandom(8).hex()
+        """The connection with which a launcher in the lighthouse's own process reports."""
+        self.events: queue.SimpleQueue[str] = queue.SimpleQueue()
+        """A sentence for every other machine that joins or leaves."""
+        self.names: dict[int, str] = {}
+        """The machine of every rank that a launcher has started."""
+        self.is_needed = False
+        """Whether the run is undecided, or another machine may not have learned the outcome."""
+        self._membership = membership
+        self._required = machines
+        self._now_s = now_s
+        self._machines: dict[str, _Machine] = {}  # by connection
+        self._undecided_s = now_s()  # when the outcome was last undecided
+
+    def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback) -> None:
+        """Handles a launcher's report or the relay's event."""
+        if len(arguments) != 1:
+            raise RequestRejected(f"{operation} takes one argument")
+        [payload] = arguments
+        now_s = self._now_s()
+        try:
+            if operation == "machine":
+                report = decode(payload, "a launcher", "its report", schema=MachineReport)
+                self._record(report, reply, now_s)
+            else:
+                self._record_disconnection(decode_text(payload), now_s)
+                reply([])
+        except MalformedMessageError as error:
+            raise RequestRejected(str(error)) from error
+
+    def tick(self, now_s: float) -> None:
+        """Updates the attributes, notices silent machines, and sends the replies that are due."""
+        self._judge_ranks(now_s)
+        exit_code = self.status.exit_code
+        if exit_code is None:
+            self._undecided_s = now_s
+
+        is_other_connected = False
+        for connection, machine in self._machines.items():
+            silent_s = now_s - machine.seen_s
+            is_due = silent_s > REPLY_AFTER_S or machine.report.known_phase != self.status.phase
+            if machine.reply and is_due:
+                self._answer(machine.reply)
+                machine.reply = None
+            if silent_s > SILENT_TIMEOUT_S:
+                self._announce_leaving(machine, f"it has not answered for {SILENT_TIMEOUT_S:g} s")
+                machine.is_connected = False
+            is_other_connected |= machine.is_connected and connection != self.host_connection
+        may_be_uninformed = is_other_connected and now_s < self._undecided_s + SILENT_TIMEOUT_S
+        self.is_needed = exit_code is None or may_be_uninformed
+
+    def _record(self, report: MachineReport, reply: ReplyCallback, now_s: float) -> None:
+        machine = self._machines.get(report.connection) or self._add(report)
+        if report.version >= machine.report.version:
+            self._update(machine, report, now_s)
+        machine.is_connected = True
+        machine.seen_s = now_s
+        machine.lost_s = now_s + OUTAGE_TIMEOUT_S
+        if report.known_phase is None:
+            self.tick(now_s)
+            self._answer(reply)
+        else:
+            machine.reply = reply
+
+    def _update(self, machine: _Machine, report: MachineReport, now_s: float) -> None:
+        if report.state == "running":
+            machine.ended_s = math.inf
+            if not machine.is_connected:
+                self._announce(machine, "is back")
+        else:
+            # Reports are repeated, and the first one determines the order of the ends.
+            machine.ended_s = min(machine.ended_s, now_s)
+            if report.state != "finished":
+                self._announce_leaving(machine, report.reason or "its ranks have stopped")
+        machine.report = report
+
+    def _add(self, report: MachineReport) -> _Machine:
+        # A standalone lighthouse serves the next attempt, whose outcome must not depend on the
+        # machines of the last one.
+        is_attempt_over = self.status.exit_code is not None and not self.status.has_ended
+        if is_attempt_over and self.host_connection not in self._machines:
+            self._machines.clear()
+        if len(self._machines) >= MAX_MACHINES:
+            raise RequestRejected(f"{MAX_MACHINES:,} machines have joined already")
+        machine = _Machine(report, self._choose_name(report))
+        self._machines[report.connection] = machine
+        self._announce(machine, "has joined")
+        return machine
+
+    def _choose_name(self, report: MachineReport) -> str:
+        """Returns a name that is unused, or belongs to an earlier command in the same place."""
+        if report.connection == self.host_connection:
+            return host_name()
+        taken = {host_name()}
+        for other in self._machines.values():
+            if other.is_present or other.report.place != report.place:
+                taken.add(other.name)
+        host = report.host[:MAX_HOST_NAME_LENGTH]
+        names = itertools.chain([host], (f"{host}-{number}" for number in itertools.count(2)))
+        return next(name for name in names if name not in taken)
+
+    def _record_disconnection(self, connection: str, now_s: float) -> None:
+        machine = self._machines.get(connection)
+        if machine is None:
+            return
+        self._announce_leaving(machine, "its command was killed, or its connection was cut")
+        machine.is_connected = False
+        # After a longer silence, it is the lighthouse that has closed the connection, during an
+        # outage from which the machine may recover.
+        if now_s - machine.seen_s < SILENT_TIMEOUT_S - REPLY_AFTER_S:
+            machine.lost_s = now_s + CLOSED_TIMEOUT_S
+            machine.ended_s = min(machine.ended_s, now_s)
+
+    def _announce_leaving(self, machine: _Machine, reason: str) -> None:
+        if machine.is_present and self.status.exit_code is None:
+            self._announce(machine, f"has left, because {reason}")
+
+    def _announce(self, machine: _Machine, event: str) -> None:
+        if machine.report.connection != self.host_connection:
+            self.events.put(f"{machine.name} {event}")
+
+    def _answer(self, reply: ReplyCallback) -> None:
+        reply([encode(msgspec.to_builtins(self.status))])
+
+    def _reports(self, now_s: float) -> list[MachineReport]:
+        """Returns the latest reports as `judge_run` needs them."""
+        reports = []
+        for machine in sorted(self._machines.values(), key=lambda m: min(m.ended_s, m.lost_s)):
+            report = machine.report
+            # Ranks exit with their launcher. If one is present, the launcher has only lost a
+            # connection, as when a laptop wakes up, and its next report will come over a new one.
+            has_live_rank = any(rank in self._membership.present for rank, _ in report.exit_codes)
+            if report.state == "running" and now_s > machine.lost_s and not has_live_rank:
+                reason = "its command was killed or has lost its connection"
+                report = replace(report, state="lost", reason=reason)
+            reports.append(report)
+        return reports
+
+    def _judge_ranks(self, now_s: float) -> None:
+        """Decides the outcome, and tells the membership service which ranks have exited."""
+        membership = self._membership
+        reports = self._reports(now_s)
+        exited, host_ranks, names = set(), [], {}
+        for report in reports:
+            for rank, code in report.exit_codes:
+                names[rank] = self._machines[report.connection].name
+                if code is not None or report.state == "lost":
+                    exited.add(rank)
+                elif report.connection == self.host_connection:
+                    host_ranks.append(rank)
+        self.names = names
+        membership.report_exited(frozenset(exited))
+
+        missing_for_start = 0
+        if not membership.has_started:
+            missing_for_start = self._required - sum(each.state == "running" for each in reports)
+        failure = judge_run(reports, missing_for_start)
+        self.status = replace(
+            self.status,
+            exit_code=None if failure is None else int(bool(failure)),
+            summary=(failure or "")[:MAX_TEXT_LENGTH],
+            has_started=membership.has_started,
+            has_ended=membership.has_ended,
+            host_ranks=host_ranks,
+        )

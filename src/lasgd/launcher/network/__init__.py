@@ -1,0 +1,1 @@
+"""The port of the first machine, the invitation to it, and the diagnosis of failed connections."""

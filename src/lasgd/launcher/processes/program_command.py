@@ -1,0 +1,54 @@
+"""Turns the words after `lasgd run` into the command line of a rank."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from lasgd.library.common.errors import ConfigurationError
+from lasgd.library.system.files import is_executable
+
+_RANK_PROCESS = "lasgd.launcher.processes.rank_process"
+_COMMAND_PROCESS = "lasgd.launcher.processes.command_process"
+
+
+@dataclass(frozen=True)
+class ProgramCommand:
+    """A Python script, a Python module, or any other command, with its arguments."""
+
+    words: Sequence[str]
+    is_module: bool = False
+
+    def __post_init__(self) -> None:
+        if not self.words:
+            raise ConfigurationError(
+                "the command is missing. Expected: lasgd run [OPTIONS] -- COMMAND [ARGUMENTS]"
+            )
+        name = self.words[0]
+        if not (self.is_module or os.path.isfile(name) or shutil.which(name)):
+            raise ConfigurationError(
+                f"there is no file {name} in {os.getcwd()}, and no such command. Copy or install "
+                "it, or correct its name"
+            )
+
+    def argv(self, is_elastic: bool) -> tuple[str, ...]:
+        """Returns the command line of the process that the launcher starts.
+
+        A DDP script gets a plain Python, whose signals, tracebacks and exit are the usual.
+        """
+        name, *arguments = self.words
+        # -P keeps files in the working directory from shadowing the imports of the entry point.
+        python = (sys.executable, "-P", "-m")
+        is_file = os.path.isfile(name)
+        interpreter = (_RANK_PROCESS,) if is_elastic else (_COMMAND_PROCESS, sys.executable)
+        if self.is_module:
+            return (*python, *interpreter, "-m", name, *arguments)
+        if is_file and name.endswith(".sh") and not is_executable(name):
+            return (*python, _COMMAND_PROCESS, "bash", name, *arguments)
+        if is_file and (name.endswith(".py") or not is_executable(name)):
+            return (*python, *interpreter, "--", name, *arguments)
+        executable = shutil.which(name) or os.path.abspath(name)
+        return (*python, _COMMAND_PROCESS, executable, *arguments)

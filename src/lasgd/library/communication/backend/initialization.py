@@ -1,0 +1,98 @@
+"""Connects the ranks of a program, and chooses the backend of each of its process groups."""
+
+from __future__ import annotations
+
+import multiprocessing.util
+import os
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from lasgd.library.common import devices
+from lasgd.library.common.protocol import decode_all, encode
+from lasgd.library.communication.backend.launch import Launch
+from lasgd.library.communication.backend.operation import Members
+from lasgd.library.communication.backend.process_group import BACKEND, EncryptedProcessGroup
+from lasgd.library.communication.backend.store import EncryptedStore
+from lasgd.library.communication.network.interfaces import LOOPBACK
+from lasgd.library.communication.network.messenger import Contact
+from lasgd.library.communication.network.secret import Secret
+from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.communication.transport.selection import create_messenger
+
+
+class GroupFactory:
+    """The connections of one call of `init_process_group`. They last until the process exits."""
+
+    def __init__(self, launch: Launch, own_backend: str | None, timeout: timedelta):
+        """Waits for all ranks, and registers the backend. `own_backend` is the program's choice."""
+        secret = Secret(os.environ["LASGD_SECRET"])
+        client = StoreClient(launch.relay, secret)
+        # A command may initialize several times, also in one process after the other.
+        counters = EncryptedStore(client, str(launch.attempt), timeout)
+        self._prefix = f"{launch.attempt}-{counters.add(str(launch.rank), 1)}"
+        self.store = EncryptedStore(client, self._prefix, timeout)
+        self._launch = launch
+        self._own_backend = own_backend
+        # C++ code may hold the last reference to a group, which would lose its Python methods.
+        self._groups: list[dist.ProcessGroup] = []
+
+        self._messenger = create_messenger(launch.relay, secret, launch.address)
+        multiprocessing.util.Finalize(None, self._close, exitpriority=-1)
+        self.store.set(f"address of rank {launch.rank}", encode(self._messenger.contact))
+        self._world = list(range(len(launch.hosts)))
+        payloads = [self.store.get(f"address of rank {rank}") for rank in self._world]
+        self._names = []
+        for contact in decode_all(payloads, self._world, "its address", schema=Contact):
+            self._messenger.add(contact)
+            self._names.append(contact.name)
+        dist.Backend.register_backend(BACKEND, self._create, True, ["cpu", "cuda"])
+
+    def _create(self, options: Any, _: Any) -> Any:
+        ranks = options.global_ranks_in_group or self._world
+        return self._new_group(ranks, timeout=options.timeout, group_name=options.group_id)
+
+    def _new_group(self, ranks: list[int], timeout: timedelta, group_name: str, **_: Any) -> Any:
+        launch = self._launch
+        if launch.rank not in ranks:
+            return None
+        if len({launch.hosts[rank] for rank in ranks}) == 1:
+            return self._new_local_group(ranks, timeout, group_name)
+        timeout_s = timeout.total_seconds()
+        members = Members(launch, self._messenger, self._names, ranks, group_name, timeout_s)
+        group: Any = EncryptedProcessGroup(members)
+        # From 2.13 on, PyTorch calls this for every new group, whichever backend it should have.
+        group.new_group = self._new_group
+        self._groups.append(group)
+        return group
+
+    def _new_local_group(self, ranks: list[int], timeout: timedelta, name: str) -> Any:
+        """Returns a group with Gloo on loopback, and with the program's backend for its GPUs."""
+        c10d: Any = dist  # its stubs lack most of these names
+        store = dist.FileStore(os.path.join(self._launch.folder, f"{self._prefix}-{name}"), -1)
+        arguments = store, ranks.index(self._launch.rank), len(ranks)
+        group = c10d.ProcessGroup(*arguments)
+        kinds = group.BackendType
+
+        options = c10d.ProcessGroupGloo._Options()
+        options._timeout = timeout
+        options._devices = [c10d.ProcessGroupGloo.create_device(hostname=LOOPBACK)]
+        gloo = c10d.ProcessGroupGloo(*arguments, options)
+        group._set_default_backend(kinds.GLOO)
+        group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
+
+        device = torch.device(devices.accelerator_type() or "cpu")
+        native = devices.distributed_backend(device).upper()
+        create = getattr(dist, f"ProcessGroup{native}", None)  # only for NCCL and XCCL
+        if create is None or self._own_backend == "gloo":
+            group._register_backend(device, kinds.GLOO, gloo)
+        else:
+            group._register_backend(device, getattr(kinds, native), create(*arguments))
+        group._set_group_name(name)
+        return group
+
+    def _close(self) -> None:
+        # The finalizer that calls this method also keeps the store and the groups alive.
+        self._messenger.close()

@@ -1,0 +1,118 @@
+"""Sends and receives the tensors of one collective.
+
+The messages between two ranks keep their order. Each ends with a checksum of the collective's name
+and number, and of the tensor's dtype and size, so ranks that disagree get an error.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import time
+import zlib
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from lasgd.library.common.errors import PeerError
+from lasgd.library.communication.backend.launch import Launch
+from lasgd.library.communication.network.messenger import Messenger
+from lasgd.library.communication.transport.zmq_p2p import as_bytes
+
+CHECKSUM_BYTES = 4
+POLL_INTERVAL_S = 0.5
+LAUNCHER_LEAD_S = 5.0
+"""A rank waits this much longer for a silent one than its launcher, which knows the cause."""
+
+
+class Members(NamedTuple):
+    """The ranks of one process group, and how this process reaches them."""
+
+    launch: Launch
+    messenger: Messenger
+    names: list[str]
+    """The name of each global rank's messenger."""
+    ranks: list[int]
+    """The global rank of each rank of the group."""
+    channel: str
+    timeout_s: float
+    """The program's timeout for a collective."""
+
+
+class Operation:
+    """One rank's part in one collective. Peers are given by their ranks in the group."""
+
+    def __init__(self, members: Members, name: str, key: str = ""):
+        """`name` must be equal on all ranks. Operations with the same `key` must not overlap."""
+        self.rank = members.ranks.index(members.launch.rank)
+        self.hosts = [members.launch.hosts[rank] for rank in members.ranks]
+        self.ranks = range(len(members.ranks))
+        self._names = [members.names[rank] for rank in members.ranks]
+        self._members = members
+        self._name = name
+        self._key = key
+        self._sending: list[tuple[int, threading.Event]] = []
+
+    def send(self, tensor: Tensor, peers: Iterable[int]) -> None:
+        """Queues a copy of `tensor`, which may be on any device. A rank may send to itself."""
+        values, content, checksum = self._allocate(tensor)
+        values.copy_(tensor)
+        content[-CHECKSUM_BYTES:] = checksum
+        members = self._members
+        for peer in peers:
+            event = members.messenger.send(self._names[peer], members.channel, self._key, content)
+            self._sending.append((peer, event))
+
+    def wait_tensor(self, peer: int, like: Tensor) -> Tensor:
+        """Returns a new CPU tensor from `peer`, with the shape and dtype of `like`."""
+        members = self._members
+        receive = functools.partial(
+            members.messenger.wait_receive, members.channel, self._key, source=self._names[peer]
+        )
+        values, content, checksum = self._allocate(like)
+        message = self._wait(peer, receive)
+        if message.size == len(content):
+            message.copy_to(content)
+            if content[-CHECKSUM_BYTES:] == checksum:
+                return values
+        raise self._error(
+            peer,
+            f"has called another collective, or has not passed {like.numel():,} elements of "
+            f"{like.dtype}. All ranks must call the same collectives in the same order",
+        )
+
+    def wait_into(self, peer: int, tensor: Tensor) -> None:
+        """Overwrites `tensor` with the next one from `peer`."""
+        # As with PyTorch's backends, autograd must not count this as a modification.
+        tensor.data.copy_(self.wait_tensor(peer, tensor))
+
+    def wait_sent(self) -> None:
+        """Waits until all messages are on their way, which bounds the memory of the queues."""
+        for peer, event in self._sending:
+            self._wait(peer, event.wait)
+
+    def _allocate(self, like: Tensor) -> tuple[Tensor, memoryview, bytes]:
+        """Returns a message as a tensor and as bytes, and the checksum that must end it."""
+        buffer = torch.empty(like.numel() + CHECKSUM_BYTES, dtype=like.dtype, device="cpu")
+        values = buffer[:-CHECKSUM_BYTES].view(like.shape)
+        content = as_bytes(buffer)[: values.nbytes + CHECKSUM_BYTES]
+        checksum = zlib.crc32(f"{self._name} {like.dtype}".encode())
+        return values, content, checksum.to_bytes(CHECKSUM_BYTES)
+
+    def _wait(self, peer: int, poll: Callable[[float], Any]) -> Any:
+        members = self._members
+        begin_s = time.perf_counter()
+        while not (result := poll(POLL_INTERVAL_S)):
+            link = members.messenger.link(self._names[peer])
+            waited_s = time.perf_counter() - begin_s
+            if min(waited_s, link.silent_s) > members.launch.timeout_s + LAUNCHER_LEAD_S:
+                raise self._error(peer, "has ended early, or does not respond. See its output")
+            if min(waited_s, link.stalled_s) > members.timeout_s:
+                problem = f"has not called it within the group's timeout of {members.timeout_s:g} s"
+                raise self._error(peer, problem)
+        return result
+
+    def _error(self, peer: int, problem: str) -> PeerError:
+        return PeerError(f"{self._name}: rank {self._members.ranks[peer]} {problem}")

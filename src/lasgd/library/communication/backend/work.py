@@ -1,0 +1,90 @@
+"""Runs the collectives of a process group in order, and hands their outcomes to PyTorch."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from datetime import timedelta
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+
+class _Future(torch.futures.Future):
+    """Calls its callbacks on the thread that adds them, as the futures of NCCL do.
+
+    Those of PowerSGD begin further collectives, whose order must be equal on all ranks.
+    """
+
+    def then(self, callback: Callable) -> torch.futures.Future:
+        self.wait()
+        return super().then(callback)
+
+
+class Work(dist.Work):
+    """The handle of one collective."""
+
+    def __init__(self, action: Callable[[], list[Tensor]]):
+        """`action` performs the collective, and returns its outputs."""
+        super().__init__()
+        self._action = action
+        self._future = _Future()
+        self._completed = threading.Event()  # unlike the future, it lets Ctrl-C end a wait
+
+    def run(self) -> None:
+        """Performs the collective. `wait` raises its error."""
+        try:
+            with torch.inference_mode():  # only this mode may write to every kind of tensor
+                outputs = self._action()
+        except Exception as error:
+            self._future.set_exception(error)
+        else:
+            self._future.set_result(outputs)
+        self._completed.set()
+
+    def wait(self, timeout: timedelta = timedelta()) -> bool:
+        """Waits for the collective. Without a `timeout`, only that of its group applies."""
+        if not self._completed.wait(timeout.total_seconds() or None):
+            raise dist.DistError(f"the collective has not completed within {timeout}")
+        self.result()
+        return True
+
+    def is_completed(self) -> bool:
+        """Returns whether `wait` would return or raise at once."""
+        return self._completed.is_set()
+
+    def result(self) -> list[Tensor]:
+        """Waits for the collective, and returns its outputs."""
+        return self._future.wait()
+
+    def get_future(self) -> torch.futures.Future:
+        """Returns a future of the outputs."""
+        return self._future
+
+
+class WorkQueue:
+    """Runs one `Work` after the other. It has a thread only while some are pending."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._pending: deque[Work] = deque()  # the first is running
+
+    def submit(self, work: Work, is_async: bool) -> None:
+        """Queues `work`, or runs it at once if it is synchronous and no other one is pending."""
+        with self._lock:
+            if is_async or self._pending:
+                self._pending.append(work)
+                if len(self._pending) == 1:
+                    threading.Thread(target=self._run, name="lasgd-backend", daemon=True).start()
+                return
+        work.run()
+
+    def _run(self) -> None:
+        while True:
+            self._pending[0].run()
+            with self._lock:
+                self._pending.popleft()
+                if not self._pending:
+                    return
