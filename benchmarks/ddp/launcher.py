@@ -35,7 +35,7 @@ from shared.stored_runs import Runs, StoredRuns, add_options
 # ruff: noqa: E402
 
 NAME = "ddp_launcher"
-FAULT_SEEDS = range(5)
+FAULT_SEEDS = range(4)
 LAYOUTS = ((1, 1), (2, 1), (1, 1, 1))
 """The ranks of each machine."""
 MARKER = b"AMARKERB"
