@@ -12,6 +12,7 @@ import torch
 import lasgd
 from lasgd.ddp import optimizers, timing
 from lasgd.ddp.handshake import AllReduceCost
+from lasgd.ddp.warm_up import WarmUp
 from lasgd.library.core.status.persistence import PersistenceTest
 
 
@@ -54,6 +55,21 @@ def test_each_trainable_parameter_needs_exactly_one_optimizer():
     assert "no optimizer" in optimizers.find_mismatch([weight, bias], [one])
     assert "does not synchronize" in optimizers.find_mismatch([weight], [both])
     assert "several optimizers" in optimizers.find_mismatch([weight, bias], [both, one])
+
+
+def test_a_warm_up_shortens_ten_steps_and_leaves_the_learning_rate_of_the_program():
+    weight = torch.zeros((), requires_grad=True)
+    weight.grad = -torch.ones(())
+    optimizer = torch.optim.SGD([weight], lr=10.0)
+    warm_up = WarmUp()
+    warm_up.steps[optimizer] = 0
+    for length in (*range(1, 11), 10, 10):
+        before = weight.item()
+        warm_up.before_step(optimizer)
+        optimizer.step()
+        warm_up.after_step()
+        assert weight.item() - before == pytest.approx(length)
+        assert optimizer.param_groups[0]["lr"] == 10.0
 
 
 @pytest.mark.parametrize("dimensions", [1, 4, 256])

@@ -17,7 +17,10 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from lasgd.ddp import optimizers
 from lasgd.ddp.cluster import Cluster
@@ -26,6 +29,7 @@ from lasgd.ddp.lockstep import Lockstep, Status
 from lasgd.ddp.messages import format_duration, report
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import MAX_PASSES, Measurement, Summary
+from lasgd.ddp.warm_up import WarmUp
 from lasgd.library.runtime.membership.broadcast import digest
 
 LEAD = 6
@@ -37,6 +41,12 @@ UNLIKE_DATA = (
     "the ranks have unlike data: their gradients keep differing in the same direction. Shuffle "
     "the data across the ranks to average"
 )
+BYPASSED = (
+    "training without LASGD, because the optimizer steps without a backward pass through the DDP "
+    "wrapper. Unless the program reduces its gradients itself, each rank trains its own model"
+)
+BYPASSED_STEPS = 3
+"""An optimizer may take fewer steps before the training, only to create its state."""
 _EQUALIZED = "from the mean weights, with new optimizer state"
 _FORCED = 'the mode is "averaging"'
 _NEW_OPTIMIZER = "a new optimizer"
@@ -60,8 +70,13 @@ class Coordinator:
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()
         self._has_new_optimizer = False
         self._said = ""
-        on_step: Any = torch.compiler.disable(self._on_step)
-        self._step_hook = register_optimizer_step_post_hook(on_step)
+        self._warm_up = WarmUp()
+        # These global hooks enclose those of an engine, which change the learning rate too.
+        uncompiled: Any = torch.compiler.disable
+        self._step_hooks = (
+            register_optimizer_step_pre_hook(uncompiled(self._warm_up.before_step)),
+            register_optimizer_step_post_hook(uncompiled(self._on_step)),
+        )
 
     # Wrappers
 
@@ -123,10 +138,17 @@ class Coordinator:
             self._wait_chosen(self._measurement, reduction)
 
     def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._warm_up.after_step()
         self._summary.add_step(self._engine is not None)
         if self._engine and optimizer not in self._stepped and optimizer not in self._optimizers:
-            self._has_new_optimizer |= bool(optimizers.optimizers_of(self._parameters, [optimizer]))
-        self._stepped[optimizer] = self._stepped.get(optimizer, 0) + 1
+            self._has_new_optimizer |= self._is_wrapped(optimizer)
+        steps = self._stepped[optimizer] = self._stepped.get(optimizer, 0) + 1
+        is_suspicious = self._measurement and not self._measurement.passes
+        if is_suspicious and steps == BYPASSED_STEPS and self._is_wrapped(optimizer):
+            self._say(BYPASSED)
+
+    def _is_wrapped(self, optimizer: Optimizer) -> bool:
+        return bool(optimizers.optimizers_of(self._parameters, [optimizer]))
 
     @property
     def _parameters(self) -> list[Tensor]:
@@ -192,7 +214,7 @@ class Coordinator:
         own = "" if reduction.find_obstacle() else "".join(map(digest, reduction.parameters))
         if len(set(self.cluster.wait_gathered("the replicas", own, str))) > 1:
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
-            optimizers.wait_equalized(self._parameters, self._stepped)
+            optimizers.wait_equalized(self._parameters, self._stepped, self._warm_up)
 
     def _wait_started(self, reason: str, is_final: bool) -> None:
         """Begins to average, unless the program is unsuitable on some rank."""
@@ -247,7 +269,8 @@ class Coordinator:
         """Makes the replicas equal and returns True, unless averaging may resume. Collective."""
         if self._measurement:
             return False
-        optimizers.wait_equalized(reduction.parameters, [*self._optimizers, *self._stepped])
+        candidates = [*self._optimizers, *self._stepped]
+        optimizers.wait_equalized(reduction.parameters, candidates, self._warm_up)
         return True
 
     def _stop_engine(self) -> None:
@@ -264,7 +287,8 @@ class Coordinator:
 
     def wait_closed(self) -> None:
         """Ends the run, and prints its last line. Raises PeerError."""
-        self._step_hook.remove()
+        for hook in self._step_hooks:
+            hook.remove()
         self.watches_passes = False
         try:
             self.wait_reached("end", END_WAIT_S)

@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lasgd.ddp.warm_up import WarmUp
 from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
 from lasgd.library.runtime.optimizer.optimizer_hooks import clear_state, optimizer_parameters
 
@@ -68,7 +69,9 @@ def total_lr(optimizers: Iterable[Optimizer]) -> float:
     return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
 
 
-def wait_equalized(parameters: Sequence[Tensor], optimizers: Iterable[Optimizer]) -> None:
+def wait_equalized(
+    parameters: Sequence[Tensor], optimizers: Iterable[Optimizer], warm_up: WarmUp
+) -> None:
     """Gives `parameters` their mean over all ranks, and clears their optimizer state. Collective.
 
     That state describes the gradients of one rank. Adam would take too short steps with it.
@@ -80,3 +83,4 @@ def wait_equalized(parameters: Sequence[Tensor], optimizers: Iterable[Optimizer]
         parameter.data.copy_(share)
     for optimizer in optimizers_of(parameters, optimizers):
         clear_state(optimizer)
+        warm_up.steps[optimizer] = 0
