@@ -72,6 +72,8 @@ def watch_run(uses_torchrun: bool, folder: Path) -> tuple[float, Path]:
         (first.folder / "stop").touch()
         first.wait_succeeded()
         second.wait_succeeded()
+        capture.process.terminate()  # a kill could cut off the last packet
+        capture.wait_succeeded()
     return start_s, capture.folder / "packets"
 
 
@@ -86,15 +88,15 @@ def check_capture(folder: Path) -> dict:
     _, own = watch_run(False, folder / "lasgd")
     # Attempts to connect directly remain unanswered.
     others = f"not port {PORT} and not tcp[tcpflags] == tcp-syn"
-    listing = subprocess.run(["tcpdump", "-Zroot", "-nr", own, others], capture_output=True)
+    listing = subprocess.check_output(["tcpdump", "-Zroot", "-nr", own, others], text=True)
     secret = SECRET["LASGD_SECRET"]
     texts = (MARKER, secret.encode(), bytes.fromhex(secret), b"controlled", b"desktop")
     checks = {
         "readable under torchrun": MARKER in control.read_bytes(),
-        "one port": listing.returncode == 0 and not listing.stdout,
+        "one port": not listing,
         "nothing readable": not any(text in own.read_bytes() for text in texts),
     }
-    return {"checks": checks, "bytes": own.stat().st_size}
+    return {"checks": checks, "bytes": own.stat().st_size, "other packets": listing}
 
 
 def call_collectives(python: str, layout: Sequence[int], folder: Path) -> list:

@@ -11,7 +11,7 @@ from datetime import timedelta
 
 import torch
 import torch.distributed as dist
-from torch.distributed import ReduceOp
+from torch.distributed import ReduceOp, checkpoint
 from torch.distributed import _functional_collectives as functional
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
@@ -143,6 +143,10 @@ def check_beyond_gloo():
     with raises("All ranks must call the same collectives"):
         own = torch.zeros(1, dtype=torch.int32 if RANK else torch.float32)
         dist.all_gather([own.clone() for _ in rows], own, dist.new_group())
+    if WORLD_SIZE == 2:  # with more ranks, only some would notice it
+        with raises("All ranks must call the same collectives"):
+            dist.all_reduce(value, ReduceOp.MAX if RANK else ReduceOp.SUM, dist.new_group())
+    checkpoint.async_save({"value": value}, checkpoint_id=f"{sys.argv[1]}/checkpoint").result()
     impatient = dist.new_group(timeout=timedelta(seconds=0.1))
     if RANK == 0:
         with raises("rank 1 has not called it within the group's timeout"):

@@ -89,6 +89,7 @@ def _add_common_options(parser: argparse.ArgumentParser) -> None:
     add(
         "--ranks",
         "--nproc-per-node",
+        "--nproc_per_node",
         type=int,
         metavar="N",
         help="Processes to start. Default: one per GPU, or 1.",
@@ -289,7 +290,9 @@ def _check_options(options: argparse.Namespace) -> None:
     if not 0 <= options.wait <= MAX_SECONDS:
         raise ConfigurationError(f"--wait should be a number of seconds, got {options.wait:g}")
     if not MIN_TIMEOUT_S <= options.timeout <= MAX_SECONDS:
-        raise ConfigurationError(f"--timeout should be at least {MIN_TIMEOUT_S:g} seconds")
+        raise ConfigurationError(
+            f"--timeout should be a number of seconds from {MIN_TIMEOUT_S:g} on"
+        )
     for option, excluded in (("elastic", _DDP_OPTIONS), ("hosts", _INVITATION_OPTIONS)):
         for name in excluded:
             if getattr(options, option) and getattr(options, name):

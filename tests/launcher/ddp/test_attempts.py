@@ -90,6 +90,8 @@ def test_another_version_is_refused_before_its_message_is_read():
         ("x --betas 0.9 -0.5", "x --betas 0.9 -0.6", ["--betas"]),
         ("/usr/bin/python3.11 a/train.py", "python.exe b/train.py", []),
         ("python a/train.py", "python c/train.py", ["the script train.py"]),
+        ("x --config a/c.json", "x --config c/c.json", ["--config"]),
+        ("x --config a/c.json", "x --config b/c.json", []),
         ("python -m a.train", "python -m c.train", ["-m"]),
     ],
 )
@@ -98,5 +100,6 @@ def test_differences_are_named_without_their_values(first, second, names, tmp_pa
     for folder, content in (("a", b"x\n"), ("b", b"x\r\n"), ("c", b"y\n")):
         (tmp_path / folder).mkdir()
         (tmp_path / folder / "train.py").write_bytes(content)
+        (tmp_path / folder / "c.json").write_bytes(content)
     parts = [digest_parts(command.split(), is_module=False) for command in (first, second)]
     assert find_differences(*parts) == names

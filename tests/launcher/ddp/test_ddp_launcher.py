@@ -141,3 +141,20 @@ def test_all_ranks_can_save_after_sigterm_and_a_run_without_ddp_says_so(run, opt
     machines[1].send_signal(signal.SIGTERM)
     assert_ended(machines, 143, r"SIGTERM on \S+#2 has stopped the run")
     assert all(f"saved {backend}" in machine.output for machine in machines)
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_a_collective_that_an_ended_rank_has_not_called_fails_before_the_timeout(pair):
+    code = f"{TORCH}dist.init_process_group()\nif dist.get_rank() == 0: dist.barrier()"
+    machines = pair(code, "--timeout=3600")
+    assert_ended(machines, 1, r"\(barrier\): rank 1 on \S+ has ended without calling it")
+
+
+@pytest.mark.slow
+def test_a_program_that_bypasses_its_wrapper_is_told_so(pair):
+    code = f"{TORCH}dist.init_process_group()\nmodule = torch.nn.Linear(2, 2)\n"
+    code += "wrapper = torch.nn.parallel.DistributedDataParallel(module)\n"
+    code += "optimizer = torch.optim.SGD(module.parameters())\n"
+    code += "for _ in range(5): module(torch.ones(2)).sum().backward(); optimizer.step()"
+    assert_ended(pair(code), 0, "training without LASGD, because the optimizer steps without")

@@ -11,8 +11,9 @@ from pathlib import Path
 from lasgd.library.common.errors import escape_controls
 from lasgd.library.system.terminal import portable_path
 
-SOURCE_SUFFIXES = (".py", ".sh", ".toml", ".yaml", ".yml")
-"""Such a file is compared by its content, and may be in different folders."""
+SOURCE_SUFFIXES = (".json", ".py", ".sh", ".toml", ".yaml", ".yml")
+MAX_SOURCE_BYTES = 2**20
+"""Such a file is compared by its content, and may be in different folders. A larger one is data."""
 
 _OPTION = re.compile(r"(--[\w.-]+|-[A-Za-z])=?(.*)", re.DOTALL)
 _ASSIGNMENT = re.compile(r"([\w.+/]+)=(.+)", re.DOTALL)  # as in Hydra
@@ -46,7 +47,8 @@ def digest_parts(words: Sequence[str], is_module: bool) -> dict[str, str]:
 
 def _content(value: str, is_module: bool) -> bytes:
     path = value.replace(".", "/") + ".py" if is_module else value
-    if path.endswith(SOURCE_SUFFIXES) and os.path.isfile(path):
+    is_source = path.endswith(SOURCE_SUFFIXES) and os.path.isfile(path)
+    if is_source and os.path.getsize(path) <= MAX_SOURCE_BYTES:
         return Path(path).read_bytes().replace(b"\r\n", b"\n")
     return os.fsencode(portable_path(value))
 

@@ -38,8 +38,8 @@ NOT_DISTRIBUTED = (
     "and use `lasgd run --elastic`"
 )
 WITHOUT_DDP = (
-    "training without LASGD, because the program does not use DistributedDataParallel. Only its "
-    "own collectives synchronize the ranks, as with FSDP or DeepSpeed, and wait for the network"
+    "training without LASGD, because the program does not use DistributedDataParallel. Unless it "
+    "synchronizes the ranks itself, as FSDP and DeepSpeed do, each rank trains its own model"
 )
 
 

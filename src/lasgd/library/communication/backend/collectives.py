@@ -40,6 +40,11 @@ def all_reduce(operation: Operation, tensors: Sequence[Tensor], reduction: str) 
         operation.wait_into(node[0], tensor)
 
 
+def barrier(operation: Operation, _: Sequence[Tensor]) -> None:
+    """Returns when all ranks have called it."""
+    all_reduce(operation, [torch.empty(0, device="cpu")], "SUM")
+
+
 def _all_reduce_among(
     operation: Operation, ranks: Sequence[int], tensor: Tensor, reduction: str
 ) -> Tensor:

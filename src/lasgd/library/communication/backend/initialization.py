@@ -13,7 +13,7 @@ import torch.distributed as dist
 from lasgd.library.common import devices
 from lasgd.library.common.protocol import decode_all, encode
 from lasgd.library.communication.backend.launch import Launch
-from lasgd.library.communication.backend.operation import Members
+from lasgd.library.communication.backend.operation import END_CHANNEL, Members
 from lasgd.library.communication.backend.process_group import BACKEND, EncryptedProcessGroup
 from lasgd.library.communication.backend.store import EncryptedStore
 from lasgd.library.communication.network.interfaces import LOOPBACK
@@ -40,14 +40,15 @@ class GroupFactory:
         self._groups: list[dist.ProcessGroup] = []
 
         self._messenger = create_messenger(launch.relay, secret, launch.address)
-        multiprocessing.util.Finalize(None, self._close, exitpriority=-1)
         self.store.set(f"address of rank {launch.rank}", encode(self._messenger.contact))
         self._world = list(range(len(launch.hosts)))
         payloads = [self.store.get(f"address of rank {rank}") for rank in self._world]
         self._names = []
+        self._ended: set[str] = set()
         for contact in decode_all(payloads, self._world, "its address", schema=Contact):
             self._messenger.add(contact)
             self._names.append(contact.name)
+        multiprocessing.util.Finalize(None, self._close, exitpriority=-1)
         dist.Backend.register_backend(BACKEND, self._create, True, ["cpu", "cuda"])
 
     def _create(self, options: Any, _: Any) -> Any:
@@ -61,7 +62,9 @@ class GroupFactory:
         if len({launch.hosts[rank] for rank in ranks}) == 1:
             return self._new_local_group(ranks, timeout, group_name)
         timeout_s = timeout.total_seconds()
-        members = Members(launch, self._messenger, self._names, ranks, group_name, timeout_s)
+        members = Members(
+            launch, self._messenger, self._names, ranks, group_name, timeout_s, self._ended
+        )
         group: Any = EncryptedProcessGroup(members)
         # From 2.13 on, PyTorch calls this for every new group, whichever backend it should have.
         group.new_group = self._new_group
@@ -95,4 +98,7 @@ class GroupFactory:
 
     def _close(self) -> None:
         # The finalizer that calls this method also keeps the store and the groups alive.
+        for name in self._names:
+            if name not in self._ended:
+                self._messenger.send(name, END_CHANNEL, "", b"")
         self._messenger.close()

@@ -22,6 +22,8 @@ from lasgd.library.communication.network.messenger import Messenger
 from lasgd.library.communication.transport.zmq_p2p import as_bytes
 
 CHECKSUM_BYTES = 4
+END_CHANNEL = "end"
+"""The last message of a process has this channel. A closed connection could also be an outage."""
 POLL_INTERVAL_S = 0.5
 LAUNCHER_LEAD_S = 5.0
 """A rank waits this much longer for a silent one than its launcher, which knows the cause."""
@@ -39,6 +41,8 @@ class Members(NamedTuple):
     channel: str
     timeout_s: float
     """The program's timeout for a collective."""
+    ended: set[str]
+    """The `names` of the ranks whose processes are known to have ended. All groups share it."""
 
 
 class Operation:
@@ -103,12 +107,18 @@ class Operation:
 
     def _wait(self, peer: int, poll: Callable[[float], Any]) -> Any:
         members = self._members
+        name = self._names[peer]
         begin_s = time.perf_counter()
         while not (result := poll(POLL_INTERVAL_S)):
-            link = members.messenger.link(self._names[peer])
+            if name in members.ended:
+                raise self._error(peer, "has ended without calling it. All ranks must call it")
+            # One more poll follows, for a message that has arrived just before this one.
+            if members.messenger.wait_receive(END_CHANNEL, "", 0, source=name) is not None:
+                members.ended.add(name)
+            link = members.messenger.link(name)
             waited_s = time.perf_counter() - begin_s
             if min(waited_s, link.silent_s) > members.launch.timeout_s + LAUNCHER_LEAD_S:
-                raise self._error(peer, "has ended early, or does not respond. See its output")
+                raise self._error(peer, "was killed, or does not respond. See its output")
             if min(waited_s, link.stalled_s) > members.timeout_s:
                 problem = f"has not called it within the group's timeout of {members.timeout_s:g} s"
                 raise self._error(peer, problem)

@@ -30,7 +30,9 @@ Tensors = Sequence[Tensor]
 class EncryptedProcessGroup(dist.ProcessGroup):
     """Collectives on dense tensors of any device, which are copied through the host's memory."""
 
-    group_name = ""  # the base class keeps this in a C++ backend, of which this class has none
+    # The base class takes these from its C++ backends, of which this class has none.
+    group_name = ""
+    _device_types = (torch.device("cpu"),)  # asynchronous checkpoints require it
 
     def __init__(self, members: Members):
         super().__init__(members.ranks.index(members.launch.rank), len(members.ranks))  # pyright: ignore[reportCallIssue]
@@ -58,7 +60,7 @@ class EncryptedProcessGroup(dist.ProcessGroup):
         return self._submit(opts, collectives.broadcast, tensors, opts.rootRank)
 
     def barrier(self, opts: Any = None) -> Work:
-        return self._submit(opts, collectives.all_reduce, [torch.empty(0, device="cpu")], "SUM")
+        return self._submit(opts, collectives.barrier, [])
 
     def monitored_barrier(self, timeout: Any, wait_all_ranks: bool = False) -> None:
         self.barrier().wait(timeout)
@@ -128,7 +130,9 @@ class EncryptedProcessGroup(dist.ProcessGroup):
     reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
 
     def _submit(self, opts: Any, collective: Callable, *arguments: Any) -> Work:
-        operation = Operation(self._members, f"collective {self._count} ({collective.__name__})")
+        # With its reduction in the name, ranks that disagree on that get an error too.
+        words = [collective.__name__, *(each for each in arguments if isinstance(each, str))]
+        operation = Operation(self._members, f"collective {self._count} ({' '.join(words)})")
         work = _create_work(operation, collective, *arguments)
         self._count += 1
         self._queue.submit(work, getattr(opts, "asyncOp", True))
