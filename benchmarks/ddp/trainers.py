@@ -7,7 +7,9 @@ is best for it. D is the duration of an fp32 all-reduce on the link, in steps of
               runs at D = 10 through `lasgd run`, with NAT and only one open port
     relay     three hosts at D = 10, under torchrun and through `lasgd run`. Two share a core
     alone     one machine with the joint batch
-    hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10
+    hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10. The last two get several
+              settings, and further learning rates for the best one that is about as fast as lasgd.
+              fp16 is timed on its first steps, and is assumed to have DDP's quality
     layouts   four hosts, and two hosts with two ranks each. Only these steps are padded by a sleep
 
 It needs root. public_trainers.py says how to set up the folder WORK.
@@ -15,6 +17,7 @@ It needs root. public_trainers.py says how to set up the folder WORK.
 
 from __future__ import annotations
 
+import functools
 import statistics
 import sys
 import tempfile
@@ -31,7 +34,11 @@ from shared.stored_runs import Runs, StoredRuns, add_options
 NAME = "ddp_trainers"
 SEEDS = (0, 1, 2)
 DELAYS = (10, 100)
-HOOKS = ("powersgd:1", "powersgd:4", "post-local:8", "post-local:32", "fp16")
+POWERSGD_RANKS = (1, 4)
+POST_LOCAL_AVERAGES = (4, 8, 16)
+"""The number of averages in a run, of which the last is close to its end."""
+LR_FACTORS = (1.5, 1 / 1.5)
+FP16_STEPS = 20
 WITH_HOOKS = ("lightning", "diffusers")
 WITH_LAYOUTS = "lightning"
 LAYOUTS = ((4, 1), (2, 2))
@@ -50,8 +57,11 @@ class Experiment:
             self.trainer.assets.mkdir(parents=True)
             self.trainer.prepare()
         tried = [self.run("tuning", "ddp", lr=lr) for lr in self.trainer.rates]
+        self.lr = self.best(tried)["lr"]
+
+    def best(self, runs) -> dict:
         choose = max if self.trainer.higher_is_better else min
-        self.lr = choose(tried, key=lambda run: run["result"])["lr"]
+        return choose(runs, key=lambda run: run["result"])
 
     def run(self, part, method, delay=0, seed=0, layout=(2, 1), lr=None, reference=None) -> dict:
         lr = lr or self.lr
@@ -62,12 +72,18 @@ class Experiment:
         if delay:
             link = link_for(delay, step_s(reference), self.trainer.trained_bytes, hosts)
         variables = self.trainer.variables | {"PADDING_S": str(PADDING_S * (part == "layouts"))}
+        if method == "fp16":
+            variables["MAX_STEPS"] = str(FP16_STEPS)
 
         def measure():
             command = self.trainer.command(lr, seed, hosts * local_ranks)
             with tempfile.TemporaryDirectory() as folder:
                 outcome = run_on_hosts(method, command, Path(folder), link, layout, variables)
                 timing = outcome.timing()
+                if method == "fp16":
+                    missing_s = (reference["steps"] - timing["steps"]) * step_s(timing)
+                    times = {key: timing[key] + missing_s for key in ("training_s", "command_s")}
+                    return reference | settings | times
                 return settings | timing | {"result": self.trainer.result(Path(folder, "0"))}
 
         key = ", ".join(map(str, settings.values()))
@@ -90,8 +106,19 @@ class Experiment:
         self.run("alone", "ddp", layout=(1, 1))
 
     def hooks(self, seeds):
-        for method in HOOKS if self.name in WITH_HOOKS else ():
-            self.run("hooks", method, DELAYS[0], reference=self.run("links", "ddp"))
+        if self.name not in WITH_HOOKS:
+            return
+        reference = self.run("links", "ddp")
+        ours = self.run("links", "lasgd", DELAYS[0], reference=reference)
+        run_hook = functools.partial(self.run, "hooks", delay=DELAYS[0], reference=reference)
+        run_hook("fp16")
+        powersgd = [f"powersgd:{rank}" for rank in POWERSGD_RANKS]
+        post_local = [f"post-local:{reference['steps'] // n}" for n in POST_LOCAL_AVERAGES]
+        for methods in (powersgd, post_local):
+            runs = [run_hook(method) for method in methods]
+            fast = [run for run in runs if run["training_s"] < 1.1 * ours["training_s"]]
+            for factor in LR_FACTORS if fast else ():
+                run_hook(self.best(fast)["method"], lr=round(factor * self.lr, 6))
 
     def layouts(self, seeds):
         for seed in seeds if self.name == WITH_LAYOUTS else ():
@@ -156,7 +183,7 @@ def bars(runs: Runs) -> Iterator[Bar]:
     for hosts, ranks in LAYOUTS:
         ours = select(runs, part="layouts", method="lasgd", layout=f"{hosts}x{ranks}")
         yield from compare(f"{hosts} hosts of {ranks}, padded", ours, references, 0.9, padded)
-    ours = select(runs, method="lasgd")
+    ours = select(runs, method="lasgd") + select(runs, method="run")
     alarms = [run for run in ours if "exact DDP" in " ".join(run["messages"])]
     yield Bar(f"false alarms in {len(ours)} runs", len(alarms), at_most=0)
 

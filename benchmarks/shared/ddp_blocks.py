@@ -16,7 +16,8 @@ def trainers(results: Mapping[str, Result]) -> str:
     for run in results["ddp_trainers"]["figures"]["runs"].values():
         if run["part"] != "tuning":
             name = run["trainer"] + (", padded" if run["part"] == "layouts" else "")
-            groups[name, run["delay"], run["method"], run["layout"]].append(run)
+            method = run["method"] + (f", lr {run['lr']:g}" if run["part"] == "hooks" else "")
+            groups[name, run["delay"], method, run["layout"]].append(run)
     rows = [["trainer", "hosts x ranks", "method", "D", "result", "training", "whole command"]]
     for (name, delay, method, layout), runs in sorted(groups.items()):
         values = [run["result"] for run in runs]

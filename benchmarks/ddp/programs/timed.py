@@ -5,7 +5,7 @@
 
 METHOD is ddp, lasgd, fp16, powersgd:RANK or post-local:PERIOD. With unpatched, or run (for
 `lasgd run`), it changes nothing. The time runs from the first forward pass that records gradients
-to the last optimizer step. PADDING_S adds a sleep to every step.
+to the last optimizer step. PADDING_S adds a sleep to every step, and MAX_STEPS ends the program.
 """
 
 import atexit
@@ -66,6 +66,8 @@ def count_step(*_):
     if padding_s:
         time.sleep(padding_s)
     times_s.append(time.perf_counter())
+    if str(len(times_s) - 1) == os.environ.get("MAX_STEPS"):
+        sys.exit()
 
 
 @atexit.register
