@@ -145,10 +145,13 @@ def test_all_ranks_can_save_after_sigterm_and_a_run_without_ddp_says_so(run, opt
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_a_collective_that_an_ended_rank_has_not_called_fails_before_the_timeout(pair):
-    code = f"{TORCH}dist.init_process_group()\nif dist.get_rank() == 0: dist.barrier()"
-    machines = pair(code, "--timeout=3600")
-    assert_ended(machines, 1, r"\(barrier\): rank 1 on \S+ has ended without calling it")
+@pytest.mark.parametrize("call", ["dist.barrier()", "model(torch.ones(1)).backward()"])
+def test_a_collective_that_an_ended_rank_has_not_called_fails_before_the_timeout(pair, call):
+    # With this argument, only PyTorch's own code uses the process group.
+    code = f"{TORCH}dist.init_process_group()\nmodel = torch.nn.parallel.DistributedDataParallel("
+    code += "torch.nn.Linear(1, 1), skip_all_reduce_unused_params=True)\n"
+    machines = pair(f"{code}if dist.get_rank() == 0: {call}", "--timeout=3600")
+    assert_ended(machines, 1, r"\): rank 1 on \S+ has ended without calling it")
 
 
 @pytest.mark.slow

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -32,13 +34,20 @@ class Work(dist.Work):
         self._action = action
         self._future = _Future()
         self._completed = threading.Event()  # unlike the future, it lets Ctrl-C end a wait
+        self._has_failed = False
+        self._is_future_in_use = False
 
     def run(self) -> None:
-        """Performs the collective. `wait` raises its error."""
+        """Performs the collective. `wait` raises its error, unless `get_future` was called."""
         try:
             with torch.inference_mode():  # only this mode may write to every kind of tensor
                 outputs = self._action()
         except Exception as error:
+            # This and `get_future` each set a flag before they read the other, so one notices.
+            self._has_failed = True
+            if self._is_future_in_use:
+                sys.excepthook(type(error), error, error.__traceback__)
+                os._exit(1)
             self._future.set_exception(error)
         else:
             self._future.set_result(outputs)
@@ -60,7 +69,13 @@ class Work(dist.Work):
         return self._future.wait()
 
     def get_future(self) -> torch.futures.Future:
-        """Returns a future of the outputs."""
+        """Returns a future of the outputs. A later error ends the process, as it does with NCCL.
+
+        C++ code such as DDP's would take the exception of a Python future for a result, and crash.
+        """
+        self._is_future_in_use = True
+        if self._has_failed:
+            self.result()
         return self._future
 
 
