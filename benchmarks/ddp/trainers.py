@@ -100,7 +100,8 @@ class Experiment:
 
     def relay(self, seeds):
         for method in ("lasgd", "run") if self.name == WITH_LAYOUTS else ():
-            self.run("relay", method, DELAYS[0], layout=(3, 1), reference=self.run("links", "ddp"))
+            reference = self.run("links", "ddp", seed=SEEDS[-1])
+            self.run("relay", method, DELAYS[0], layout=(3, 1), reference=reference)
 
     def alone(self, seeds):
         self.run("alone", "ddp", layout=(1, 1))
@@ -108,9 +109,10 @@ class Experiment:
     def hooks(self, seeds):
         if self.name not in WITH_HOOKS:
             return
-        reference = self.run("links", "ddp")
-        ours = self.run("links", "lasgd", DELAYS[0], reference=reference)
-        run_hook = functools.partial(self.run, "hooks", delay=DELAYS[0], reference=reference)
+        reference = self.run("links", "ddp", seed=SEEDS[-1])
+        settings = {"delay": DELAYS[0], "seed": SEEDS[-1], "reference": reference}
+        ours = self.run("links", "lasgd", **settings)
+        run_hook = functools.partial(self.run, "hooks", **settings)
         run_hook("fp16")
         powersgd = [f"powersgd:{rank}" for rank in POWERSGD_RANKS]
         post_local = [f"post-local:{reference['steps'] // n}" for n in POST_LOCAL_AVERAGES]
@@ -131,8 +133,8 @@ def step_s(run) -> float:
     return run["training_s"] / run["steps"]
 
 
-def select(runs: Runs, **wanted) -> list:
-    return [run for run in runs.values() if wanted.items() <= run.items()]
+def select(runs, **wanted) -> list:
+    return [run for run in runs if wanted.items() <= run.items()]
 
 
 def mean(runs, key: str) -> float:
@@ -148,17 +150,24 @@ def has_quality(runs, references) -> bool:
 
 
 def compare(what: str, runs, references, min_speed: float, timed=None) -> Iterator[Bar]:
-    """Yields the bars of `runs`. The speed is relative to `timed`, or else to `references`."""
+    """Yields the bars of `runs`.
+
+    The speed is the median over the seeds, each relative to its own reference or else to `timed`.
+    """
     quality = speed = None
     what += f", {len(runs)} of {len(SEEDS)} seeds"
     if runs:
         quality = has_quality(runs, references)
-        speed = mean(timed or references, "training_s") / mean(runs, "training_s")
+        speed = statistics.median(
+            mean(timed or select(references, seed=run["seed"]), "training_s") / run["training_s"]
+            for run in runs
+        )
     yield Bar(f"{what}: DDP's quality", quality)
     yield Bar(f"{what}: speed relative to DDP on an unlimited link", speed, at_least=min_speed)
 
 
-def bars(runs: Runs) -> Iterator[Bar]:
+def bars(stored: Runs) -> Iterator[Bar]:
+    runs = stored.values()
     for name in TRAINERS:
         references = select(runs, trainer=name, part="links", method="ddp")
         for delay in DELAYS:
@@ -168,7 +177,8 @@ def bars(runs: Runs) -> Iterator[Bar]:
         hooks = select(runs, trainer=name, part="hooks")
         if ours and hooks:
             good_s = [run["training_s"] for run in hooks if has_quality([run], references)]
-            is_sooner = all(mean(ours, "training_s") < other_s for other_s in good_s)
+            own_s = mean(select(ours, seed=SEEDS[-1]), "training_s")
+            is_sooner = all(own_s < other_s for other_s in good_s)
             yield Bar(f"{name}: sooner than every hook that has DDP's quality", is_sooner)
         for run in select(runs, trainer=name, method="run"):
             settings = {key: run[key] for key in ("trainer", "delay", "layout", "seed")}
