@@ -122,7 +122,8 @@ def call_collectives(python: str, layout: Sequence[int], folder: Path) -> list:
 def compare_backend(python: str, layout: Sequence[int], folder: Path) -> dict:
     """Raises AssertionError if an output differs from Gloo's by more than rounding."""
     own = call_collectives(python, layout, folder / "lasgd")
-    gloo = call_collectives(python, [sum(layout)], folder / "gloo")
+    # The Gloo of PyTorch 2.7 ignores the reduction of reduce_scatter_tensor.
+    gloo = call_collectives(sys.executable, [sum(layout)], folder / "gloo")
     torch.testing.assert_close(own, gloo)
     return {"checks": {"equal to Gloo": True}, "outputs": sum(map(len, own))}
 

@@ -30,9 +30,7 @@ Tensors = Sequence[Tensor]
 class EncryptedProcessGroup(dist.ProcessGroup):
     """Collectives on dense tensors of any device, which are copied through the host's memory."""
 
-    # The base class takes these from its C++ backends, of which this class has none.
-    group_name = ""
-    _device_types = (torch.device("cpu"),)  # asynchronous checkpoints require it
+    group_name = ""  # the base class keeps this in a C++ backend, of which this class has none
 
     def __init__(self, members: Members):
         super().__init__(members.ranks.index(members.launch.rank), len(members.ranks))  # pyright: ignore[reportCallIssue]
@@ -43,6 +41,12 @@ class EncryptedProcessGroup(dist.ProcessGroup):
         self._queue = WorkQueue()
         # Point-to-point messages do not wait for collectives, or for other peers and tags.
         self._receive_queues = defaultdict(WorkQueue)
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        # Asynchronous checkpoints require the CPU. For any device, `init_process_group` would
+        # look for a C++ backend.
+        return [torch.device("cpu")] if dist.is_initialized() else []
 
     def getBackendName(self) -> str:
         return BACKEND
