@@ -7,7 +7,7 @@ from importlib.util import find_spec
 
 from lasgd.library.common.errors import ConfigurationError
 
-MIN_TORCH = (2, 6)
+MIN_TORCH = (2, 7)
 
 _RECORD = ("pydantic",)
 _TRAIN = ("cyclopts", "kornia", "PIL", "rich", "sklearn", *_RECORD)

@@ -279,9 +279,8 @@ class _ReleasableDDP(DistributedDataParallel):
         gradient_group: DDPProcessGroup,
         forward: Callable[..., Any],
     ):
-        # `attach` has broadcast the model already. PyTorch 2.6 does so again.
-        options: dict[str, Any] = {"init_sync": False} if torch.__version__ >= "2.7" else {}
-        super().__init__(model, process_group=gradient_group.process_group, **options)
+        # `attach` has broadcast the model already.
+        super().__init__(model, process_group=gradient_group.process_group, init_sync=False)
         self._around_forward = forward
         self._backend = gradient_group.backend
 
