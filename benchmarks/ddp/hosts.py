@@ -83,6 +83,7 @@ def run_on_hosts(
     The method "run" uses `lasgd run` on hosts `behind_nat`, and the others use torchrun.
     """
     hosts, local_ranks = layout
+    cores = sorted(os.sched_getaffinity(0))
     folders = [folder / str(host) for host in range(hosts)]
     links = behind_nat(hosts, link) if method == "run" else ShapedNetwork(hosts, [link] * hosts)
     with links as network, ExitStack() as cleanup:
@@ -90,7 +91,7 @@ def run_on_hosts(
         processes = []
         for host, own_folder in enumerate(folders):
             own_folder.mkdir(parents=True)
-            words = [*network.command_prefix(host), "taskset", "-c", host % os.cpu_count()]
+            words = [*network.command_prefix(host), "taskset", "-c", cores[host % len(cores)]]
             words.append(sys.executable)
             if method == "run":
                 words += [*lasgd_run(network, host), "--ranks", local_ranks]
