@@ -10,6 +10,7 @@ from lasgd.launcher.ddp.rendezvous import Assignment, Outcome, silence
 from lasgd.library.common.errors import LasgdError
 from lasgd.library.common.protocol import PROTOCOL_VERSION, encode
 from lasgd.library.communication.network.store_client import StoreClient
+from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 
 INTERVAL_S = 1.0
 WAITING_INTERVAL_S = 0.1
@@ -44,7 +45,7 @@ class Heartbeat:
         """Returns the outcome, or None after the timeout."""
         deadline_s = time.perf_counter() + timeout_s
         while self.outcome is None and time.perf_counter() < deadline_s:
-            time.sleep(WAITING_INTERVAL_S / 10)
+            time.sleep(POLL_INTERVAL_S)
         return self.outcome
 
     def _run(self) -> None:
