@@ -7,8 +7,8 @@ is best for it. D is the duration of an fp32 all-reduce on the link, in steps of
               runs at D = 10 through `lasgd run`, with NAT and only one open port
     relay     three hosts at D = 10, under torchrun and through `lasgd run`. Two share a core
     alone     one machine with the joint batch
-    hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10. The last two get several
-              settings, and further learning rates if one is about as fast as lasgd but worse.
+    hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10. The last two send more until
+              they have DDP's quality or are slower than lasgd, and then try other learning rates.
               fp16 is timed on its first steps, and is assumed to have DDP's quality
     layouts   four hosts, and two hosts with two ranks each. Only these steps are padded by a sleep
 
@@ -35,7 +35,7 @@ NAME = "ddp_trainers"
 SEEDS = (0, 1, 2)
 DELAYS = (10, 100)
 POWERSGD_RANKS = (1, 4)
-POST_LOCAL_AVERAGES = (4, 8)
+POST_LOCAL_AVERAGES = (4, 8, 16)
 """The number of averages in a run, of which the last is close to its end. Each costs ten steps."""
 LR_FACTORS = (1.5, 1 / 1.5)
 FP16_STEPS = 20
@@ -117,11 +117,17 @@ class Experiment:
         powersgd = [f"powersgd:{rank}" for rank in POWERSGD_RANKS]
         post_local = [f"post-local:{reference['steps'] // n}" for n in POST_LOCAL_AVERAGES]
         for methods in (powersgd, post_local):
-            runs = [run_hook(method) for method in methods]
-            fast = [run for run in runs if run["training_s"] < 1.1 * ours["training_s"]]
-            if fast and not has_quality([self.best(fast)], [reference]):
-                for factor in LR_FACTORS:
-                    run_hook(self.best(fast)["method"], lr=round(factor * self.lr, 6))
+            fast = []
+            for method in methods:  # each sends more than the one before
+                run = run_hook(method)
+                if has_quality([run], [reference]):
+                    fast = []
+                    break
+                if run["training_s"] > 1.1 * ours["training_s"]:
+                    break
+                fast.append(run)
+            for factor in LR_FACTORS if fast else ():
+                run_hook(self.best(fast)["method"], lr=round(factor * self.lr, 6))
 
     def layouts(self, seeds):
         for seed in seeds if self.name == WITH_LAYOUTS else ():
