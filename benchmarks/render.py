@@ -35,7 +35,9 @@ def run_cards(results: Mapping[str, Result]) -> str:
 BLOCKS = {
     "ablation_table": lambda results: table(ablation_tables.ablation_rows(results)),
     "converged": research_blocks.converged,
+    "ddp_launcher": ddp_blocks.launcher,
     "ddp_overhead": ddp_blocks.overhead,
+    "ddp_speeds": ddp_blocks.speeds,
     "ddp_trainers": ddp_blocks.trainers,
     "default_headline": research_blocks.default_headline,
     "faults": user_blocks.faults,

@@ -31,7 +31,28 @@ def trainers(results: Mapping[str, Result]) -> str:
     return table(rows)
 
 
+def speeds(results: Mapping[str, Result]) -> str:
+    """Tabulates the speed of each run that has followed a reference with the same seed."""
+    runs = results["ddp_trainers"]["figures"]["runs"].values()
+    links = sorted((run for run in runs if run["part"] == "links"), key=lambda run: run["seed"])
+    references = {(run["trainer"], run["seed"]): run for run in links if run["method"] == "ddp"}
+    cells = defaultdict(lambda: defaultdict(list))
+    for run in links:
+        if run["delay"] and (reference := references.get((run["trainer"], run["seed"]))):
+            speed = reference["training_s"] / run["training_s"]
+            cells[run["trainer"]][run["delay"]].append(f"{100 * speed:.0f} %")
+    rows = [[name, ", ".join(row[10]), ", ".join(row[100])] for name, row in sorted(cells.items())]
+    return table([["trainer", "D = 10", "D = 100"], *rows])
+
+
 def overhead(results: Mapping[str, Result]) -> str:
     """Tabulates the cost of the wrapper."""
     rows = [[bar["what"], format_value(bar["value"])] for bar in results["ddp_overhead"]["bars"]]
+    return table([["what", "measured"], *rows])
+
+
+def launcher(results: Mapping[str, Result]) -> str:
+    """Tabulates the checks of `lasgd run`."""
+    bars = results["ddp_launcher"]["bars"] + results["windows_ddp"]["bars"]
+    rows = [[bar["what"], format_value(bar["value"]) + bar["unit"]] for bar in bars]
     return table([["what", "measured"], *rows])
