@@ -5,7 +5,6 @@ is best for it. D is the duration of an fp32 all-reduce on the link, in steps of
 
     links     lasgd at D = 10 and 100, each seed directly after its reference. The last seed also
               runs at D = 10 through `lasgd run`, with NAT and only one open port
-    quality   the same without a reference, on the links of the last seed. It gives no speed
     relay     three hosts at D = 10, under torchrun and through `lasgd run`. Two share a core
     alone     one machine with the joint batch
     hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10. The last two send more
@@ -19,7 +18,6 @@ It needs root. public_trainers.py says how to set up the folder WORK.
 from __future__ import annotations
 
 import functools
-import itertools
 import statistics
 import sys
 import tempfile
@@ -100,11 +98,6 @@ class Experiment:
                 if delay == DELAYS[0] and seed == SEEDS[-1]:
                     self.run("launcher", "run", delay, seed, reference=reference)
 
-    def quality(self, seeds):
-        reference = self.run("links", "ddp", seed=SEEDS[-1])
-        for seed, delay in itertools.product(seeds, DELAYS):
-            self.run("links", "lasgd", delay, seed, reference=reference)
-
     def relay(self, seeds):
         for method in ("lasgd", "run") if self.name == WITH_LAYOUTS else ():
             reference = self.run("links", "ddp", seed=SEEDS[-1])
@@ -172,9 +165,9 @@ def compare(what: str, runs, references, min_speed: float, timed=None) -> Iterat
     what += f", {len(runs)} of {len(SEEDS)} seeds"
     if runs:
         quality = has_quality(runs, references)
-        pairs = [(timed or select(references, seed=run["seed"]), run) for run in runs]
         speed = statistics.median(
-            mean(own, "training_s") / run["training_s"] for own, run in pairs if own
+            mean(timed or select(references, seed=run["seed"]), "training_s") / run["training_s"]
+            for run in runs
         )
     yield Bar(f"{what}: DDP's quality", quality)
     yield Bar(f"{what}: speed relative to DDP on an unlimited link", speed, at_least=min_speed)
@@ -218,7 +211,7 @@ def main() -> int:
     add_options(parser)
     parser.add_argument("work", type=Path)
     parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=list(TRAINERS))
-    parser.add_argument("--parts", nargs="*", choices=[*parts, "quality"], default=parts)
+    parser.add_argument("--parts", nargs="*", choices=parts, default=parts)
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
     arguments = parser.parse_args()
     card = run_card({"commits": COMMITS, "padding_s": PADDING_S}, SEEDS)
