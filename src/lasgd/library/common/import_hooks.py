@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 
-def after_import(name: str, callback: Callable[[Any], None]) -> None:
+def after_import(name: str, callback: Callable[[Any], object]) -> None:
     """Calls `callback` with the module `name` when that has been imported."""
     if name in sys.modules:
         callback(sys.modules[name])
@@ -21,7 +21,7 @@ def after_import(name: str, callback: Callable[[Any], None]) -> None:
 class _ImportWatcher:
     """A finder that lets the other finders locate one module, and calls back after its import."""
 
-    def __init__(self, name: str, callback: Callable[[Any], None]):
+    def __init__(self, name: str, callback: Callable[[Any], object]):
         self._name = name
         self._callback = callback
         self._is_searching = False
