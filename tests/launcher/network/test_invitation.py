@@ -156,7 +156,7 @@ def test_every_truncation_and_every_changed_character_is_noticed():
         ("run --machines 2 --address http://x train.py", "HOST or HOST:PORT"),
         ("run --machines 2 --host 192.0.2.1 train.py", "Check --host"),
         ("run --machines 2 --invitation-file train.py train.py", "another --invitation-file"),
-        ("run --timeout 1 train.py", "at least 5 seconds"),
+        ("run --timeout 1 train.py", "a number of seconds from 5 on"),
         ("run --hosts a,,b train.py", "names with commas"),
         ("run --hosts a,b --elastic train.py", "cannot be combined with --hosts"),
         ("run --hosts a,b --machines 3 train.py", "cannot be combined with --machines"),
