@@ -4,15 +4,20 @@ Loading weights, masking, clamping and rolling back are such writes. The detecto
 fingerprint of the model at the end of each optimizer step, and compares it at the start of the
 next. Weights that were swapped out and restored in between do not count.
 
-A fingerprint holds all elements of a small tensor, and the sum and a sample of a large one. The sum
-reveals a write to a few elements, and the sample one that keeps the sum, such as a permutation.
+A fingerprint holds all elements of a small tensor, and a sample of a large one. Two things reveal a
+write that misses the sample:
+
+- The tensor's sum. It needs a pass over the tensor, so most fingerprints have only the sums of the
+  tensors in which the sample has missed a write before.
+- PyTorch's version counter, if there is no sum. It does not count writes through `.data`.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -26,12 +31,35 @@ RELATIVE_TOLERANCE = 1e-6
 """Smaller changes are rounding errors, as from undoing a perturbation."""
 
 MAX_SMALL_ELEMENTS = 512
-SAMPLED_ELEMENTS = 128
-"""A tensor of up to the first size is compared whole. The second is the size of a sample."""
+"""A tensor of up to this size is compared whole."""
+MIN_SAMPLED_ELEMENTS = 128
+"""A sample has at least this many elements."""
+MIN_ROW_ELEMENTS = 64
+MAX_SAMPLED_ROWS = 2**18
+"""A sample has an element of every row, unless the rows are shorter or more numerous than this."""
+
+FIRST_FULL_FINGERPRINTS = 8
+FULL_INTERVAL = 37
+MAX_ALWAYS_SUMMED_ELEMENTS = 2**17
+"""All tensors are summed in the first fingerprints, then at this interval, and always in a model of
+this size. The interval is prime, so that it does not keep missing a periodic write."""
 
 MAX_SUMMED_ELEMENTS = 2**24
 """Of a larger embedding table with sparse gradients, only evenly spaced rows are summed, because
 reading all of it would take far longer than the step."""
+
+
+class _Fingerprint(NamedTuple):
+    values: Tensor  # the small tensors, and then the samples and the sums of the large ones
+    summed: list[int]  # the indices of the tensors that have a sum
+    versions: list[int]  # of all tensors
+
+
+class _Comparison(NamedTuple):
+    source: _Fingerprinter
+    values: devices.HostCopy  # (2, elements), of the earlier and the later fingerprint
+    summed: list[int]
+    operations: dict[int, int]  # the in-place operations in between, by the index of the tensor
 
 
 class WriteDetector:
@@ -46,8 +74,11 @@ class WriteDetector:
         self.layout = layout
         self.ignored = {*ignored, *(slot.name for slot in layout.slots if slot.is_statistic)}
         """The names of the tensors that are not watched. Any thread may add to them."""
-        self._comparisons: deque[tuple[_Fingerprinter, devices.HostCopy]] = deque()
+        self._always_summed: set[str] = set()  # any thread may add to it too
+        self._comparisons: deque[_Comparison] = deque()
         self._num_ignored = -1
+        self._num_accepted = 0
+        self._last_full = FIRST_FULL_FINGERPRINTS  # the accepts up to this one sum all tensors
         self.accept()
 
     def accept(self) -> None:
@@ -56,43 +87,70 @@ class WriteDetector:
             self._num_ignored = len(self.ignored)
             watched = [slot for slot in self.layout.slots if slot.name not in self.ignored]
             self._fingerprinter = _Fingerprinter(watched, self.layout)
-        self._accepted = self._fingerprinter.take()
-        self._versions = self._sum_versions()
+        self._num_accepted += 1
+        is_full = (
+            self._num_accepted <= self._last_full
+            or self._num_accepted % FULL_INTERVAL == 0
+            or self.layout.size <= MAX_ALWAYS_SUMMED_ELEMENTS
+        )
+        summed = self._fingerprinter.large
+        if not is_full:
+            summed = self._fingerprinter.select_large(self._always_summed)
+        self._accepted = self._fingerprinter.take(summed)
 
     def check(self) -> None:
         """Compares the model with the latest `accept` or `check`, for `pop_writes`."""
-        previous = self._accepted
-        self._accepted = self._fingerprinter.take()
-        if previous.is_cpu and torch.equal(previous, self._accepted):  # as after most steps
-            return
-        pair = devices.HostCopy(torch.stack([previous, self._accepted]))
-        self._comparisons.append((self._fingerprinter, pair))
-        if self._sum_versions() != self._versions:
-            pair.wait()  # so that no correction of the previous weights is applied to the new ones
-
-    def _sum_versions(self) -> int:
-        if self._accepted.is_cpu:
-            return 0
-        parameters = [s for s in self._fingerprinter.slots if s.section is not Section.BUFFER]
-        return sum(slot.tensor()._version for slot in parameters)
+        before = self._accepted
+        after = self._accepted = self._fingerprinter.take(before.summed)
+        is_on_cpu = before.values.is_cpu
+        has_same_versions = before.versions == after.versions
+        if is_on_cpu and has_same_versions and torch.equal(before.values, after.values):
+            return  # as after most steps
+        comparison = self._begin_comparison(before, after)
+        self._comparisons.append(comparison)
+        slots = self._fingerprinter.slots
+        if any(slots[index].section is not Section.BUFFER for index in comparison.operations):
+            # The comparison may not be evaluated in time to choose the sums of the next step.
+            self._last_full = max(self._last_full, self._num_accepted + 1)
+            # No correction of the previous weights may be applied to the new ones.
+            comparison.values.wait()
 
     def pop_writes(self) -> Iterator[list[TensorSlot]]:
         """Yields the changed tensors of each completed check that has found any. It never waits.
 
         Any thread may call it, but only one at a time.
         """
-        while self._comparisons and self._comparisons[0][1].is_complete:
-            if slots := self._wait_compared(*self._comparisons.popleft()):
+        while self._comparisons and self._comparisons[0].values.is_complete:
+            if slots := self._wait_compared(self._comparisons.popleft()):
                 yield slots
 
     def wait_changed(self) -> list[TensorSlot]:
         """Returns the tensors that the next `check` would find. Synchronizes."""
-        pair = torch.stack([self._accepted, self._fingerprinter.take()])
-        return self._wait_compared(self._fingerprinter, devices.HostCopy(pair))
+        after = self._fingerprinter.take(self._accepted.summed)
+        return self._wait_compared(self._begin_comparison(self._accepted, after))
 
-    def _wait_compared(self, source: _Fingerprinter, pair: devices.HostCopy) -> list[TensorSlot]:
-        changed = source.find_changed(*pair.wait().numpy())
-        return [slot for slot in changed if slot.name not in self.ignored]
+    def _begin_comparison(self, before: _Fingerprint, after: _Fingerprint) -> _Comparison:
+        values = devices.HostCopy(torch.stack([before.values, after.values]))
+        versions = enumerate(zip(before.versions, after.versions, strict=True))
+        operations = {index: new - old for index, (old, new) in versions if new != old}
+        return _Comparison(self._fingerprinter, values, before.summed, operations)
+
+    def _wait_compared(self, comparison: _Comparison) -> list[TensorSlot]:
+        source, values, summed, operations = comparison
+        by_sample, by_sum = source.find_changed(*values.wait().numpy(), summed)
+
+        # Swapping weights in and restoring them takes two operations on each of several tensors.
+        is_swap = len(operations) > 1 and min(operations.values()) >= 2
+        by_version = set()
+        if not is_swap:
+            by_version = operations.keys() & source.large
+
+        # An operation may have changed nothing, as most clamps do. Only a sum can tell that.
+        for index in (by_sum | by_version) - by_sample:
+            self._always_summed.add(source.slots[index].name)
+        changed = by_sample | by_sum | by_version.difference(summed)
+        slots = [source.slots[index] for index in sorted(changed)]
+        return [slot for slot in slots if slot.name not in self.ignored]
 
 
 class _Fingerprinter:
@@ -100,83 +158,95 @@ class _Fingerprinter:
 
     def __init__(self, slots: Sequence[TensorSlot], layout: FlatLayout):
         self.slots = sorted(slots, key=_is_large)
+        self.large = [index for index, slot in enumerate(self.slots) if _is_large(slot)]
+        """The indices of the large tensors, which come last."""
         self._watch = MemoryWatch(self.slots)
         self._empty = torch.empty(0, dtype=layout.dtype, device=layout.device)
         self._create_views()
 
-    def take(self) -> Tensor:
-        """Returns the small tensors, and then the samples and the sums of the large ones."""
+    def select_large(self, names: Container[str]) -> list[int]:
+        """Returns the indices of the large tensors that have one of these `names`."""
+        return [index for index in self.large if self.slots[index].name in names]
+
+    def take(self, summed: list[int]) -> _Fingerprint:
+        """Returns a fingerprint with the sums of the tensors that have the indices `summed`."""
         if self._watch.has_changed():  # the script has assigned other tensors
             self._create_views()
         # Small tensors are the most numerous, and `cat` is fast if all its inputs are contiguous.
-        parts = [self._empty, *self._small]
-        if self._summed:
+        num_small = len(self.slots) - len(self.large)
+        parts = [self._empty, *self._samples[:num_small]]
+        if self.large:
+            parts.append(torch.cat(self._samples[num_small:]))
+        if summed:
             dtype = self._empty.dtype
+            tensors = [self._tensors[index] for index in summed]
             if self._empty.is_cpu:
-                sums = [_sum_on_cpu(values, dtype) for values in self._summed]
+                sums = [_sum_on_cpu(values, dtype) for values in tensors]
             else:  # sums of magnitudes, which miss a change of sign but need few kernels
-                sums = torch._foreach_norm(self._summed, 1, dtype)
-            parts += [torch.cat(self._samples), torch.stack(sums)]
-        return torch.cat(parts)
+                sums = torch._foreach_norm(tensors, 1, dtype)
+            parts.append(torch.stack(sums))
+        versions = [tensor._version for tensor in self._tensors]
+        return _Fingerprint(torch.cat(parts), summed, versions)
 
-    def find_changed(self, before: np.ndarray, after: np.ndarray) -> list[TensorSlot]:
-        """Returns the tensors in which two fingerprints differ by more than rounding errors."""
+    def find_changed(
+        self, before: np.ndarray, after: np.ndarray, summed: Sequence[int]
+    ) -> tuple[set[int], set[int]]:
+        """Returns the indices of the tensors whose samples differ, and of those whose sums do.
+
+        Rounding errors are no difference.
+        """
+        by_sample = set()
+        by_sum = set()
         if np.array_equal(before, after):
-            return []
+            return by_sample, by_sum
         # A rollback from NaN or Inf is a write. Becoming NaN is none, as it starts a recovery.
         before = np.nan_to_num(before.astype(np.float64), posinf=0.0, neginf=0.0)
         change = np.nan_to_num(np.abs(after - before), posinf=0.0)
         excess = change / RELATIVE_TOLERANCE - np.abs(before)
+        excess_of_sums = dict(zip(summed, excess[len(excess) - len(summed) :], strict=True))
 
-        changed = []
         begin = 0
-        sum_index = len(before) - len(self._summed)
-        for slot, sample in zip(self.slots, [*self._small, *self._samples], strict=True):
+        for index, sample in enumerate(self._samples):
             part = slice(begin, begin + len(sample))
             begin = part.stop
             largest = np.abs(before[part]).max()
-            has_changed = excess[part].max() > largest
-            if _is_large(slot):  # the rounding errors of n elements add up to sqrt(n) times one
-                has_changed |= excess[sum_index] > largest * math.sqrt(slot.shape.numel())
-                sum_index += 1
-            if has_changed:
-                changed.append(slot)
-        return changed
+            if excess[part].max() > largest:
+                by_sample.add(index)
+            # The rounding errors of n elements add up to sqrt(n) times one.
+            if excess_of_sums.get(index, 0) > largest * math.sqrt(self.slots[index].shape.numel()):
+                by_sum.add(index)
+        return by_sample, by_sum
 
     @torch.inference_mode(False)
     def _create_views(self) -> None:
         """Creates views of the tensors, which stay valid while those keep their addresses."""
-        small = []
         samples = []
-        summed = []
+        tensors = []
         for slot in self.slots:
             values = slot.values().detach()
             flat = _flat_view(values)
-            if not _is_large(slot):
-                small.append(flat)
-                continue
-            stride = sampling_stride(len(flat), SAMPLED_ELEMENTS)
-            # From 0 on, all samples could lie on the diagonal of a square matrix.
-            samples.append(flat[stride // 2 :: stride])
+            samples.append(_sample(flat, rows=len(values)) if _is_large(slot) else flat)
             if isinstance(slot.owner, nn.Embedding | nn.EmbeddingBag) and slot.owner.sparse:
                 values = values[:: math.ceil(len(flat) / MAX_SUMMED_ELEMENTS)]
-            summed.append(values)
+            tensors.append(values)
         # The communicator may be reading these lists, so they are replaced and not modified.
-        self._small = small
         self._samples = samples
-        self._summed = summed
+        self._tensors = tensors
         self._watch.record()
 
 
-def sampling_stride(size: int, samples: int) -> int:
-    """Returns a stride that spreads `samples` positions over a flat tensor of `size` elements.
-
-    It has no divisor in common with the size, or it could hit the same position of every row.
-    """
-    stride = math.ceil(size / samples)
+def _sample(flat: Tensor, rows: int) -> Tensor:
+    """Returns a view of evenly spaced elements of a tensor that has so many `rows`."""
+    size = len(flat)
+    stride = size // MIN_SAMPLED_ELEMENTS
+    if MIN_ROW_ELEMENTS <= size // rows < stride and rows <= MAX_SAMPLED_ROWS:
+        stride = size // rows
+    # With a divisor in common with the size, it could hit the same position of every row.
+    stride = max(1, stride)
     while math.gcd(stride, size) > 1:
-        stride += 1
-    return stride
+        stride -= 1
+    # From 0 on, all samples could lie on the diagonal of a square matrix.
+    return flat[stride // 2 :: stride]
 
 
 def _is_large(slot: TensorSlot) -> bool:
