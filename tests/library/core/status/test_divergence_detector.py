@@ -7,7 +7,11 @@ from __future__ import annotations
 import math
 
 import pytest
+from torch import nn
 
+from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.status.replica_health import MAX_DRIFT_GROWTH, DivergenceDetector
 
 
@@ -102,3 +106,16 @@ def test_noise_in_weights_that_have_converged_to_zero_is_no_divergence():
     assert not any(
         watch.has_diverged(0, drift, cycle, lambda: 1e-5) for cycle, drift in enumerate(drifts)
     )
+
+
+@pytest.mark.parametrize("columns", [slice(None), slice(0, 8)], ids=["all", "a few columns"])
+def test_the_sampled_drift_of_a_large_fragment_is_close_to_the_exact_one(columns):
+    model = nn.Linear(1024, 1024, bias=False)
+    replica = Replica(model, RankCounters(1), keeps_mean=True)
+    fragment = replica.next_fragment()
+    sent = replica.snapshot(fragment)
+    replica.correct(fragment, sent, AllReduceResult(sent.values.clone(), None))
+    views = replica.store.states[0].views
+    moved = views.sent.view(1024, 1024)[:, columns].add_(0.5)
+    exact = 0.5 * math.sqrt(moved.numel())
+    assert replica.latest_mean.drift(views) == pytest.approx(exact, rel=0.1)

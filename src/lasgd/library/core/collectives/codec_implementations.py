@@ -25,6 +25,7 @@ GPU_TILE_SIZE = 1 << 25
 kernels."""
 MAX_BFLOAT16 = torch.finfo(torch.bfloat16).max
 """Larger float32 values are clamped, because they could be rounded to infinity."""
+MIN_NORMAL = torch.finfo(torch.float32).tiny
 
 
 class Int8Codec:
@@ -43,10 +44,10 @@ class Int8Codec:
             # On a CPU, these two are several times as fast as `aminmax` along a dimension.
             lowest = blocks.amin(1, keepdim=True)
             highest = blocks.amax(1, keepdim=True)
-            scales.copy_(torch.maximum(highest, -lowest).div_(127.0))
-            divisors = (scales + (scales == 0)).to(blocks.dtype)  # 1 for a block of zeros
-            # If a scale is denormal, a quotient may be rounded beyond the range.
-            blocks.div_(divisors).round_().clamp_(-127.0, 127.0)
+            # With a denormal scale, a quotient could be rounded beyond the range of int8.
+            scales.copy_(torch.maximum(highest, -lowest).div_(127.0).clamp_min_(MIN_NORMAL))
+            divisors = scales.to(blocks.dtype)
+            blocks.div_(divisors).round_()
             rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]].copy_(blocks)
             blocks.mul_(divisors)
 
@@ -140,9 +141,9 @@ class SparseCodec:
             columns = matrices.shape[2]
             entries = self._unpack(rows, tables)[..., :columns]  # (tensors, blocks, columns)
             scales = rows[..., :2].view(torch.bfloat16) * weights
-            values = (tables.signs.take(entries) * scales).transpose(0, 1)
-            row_indices = tables.rows.take(entries).transpose(0, 1)
-            if len(factors) > 1:
+            values = (_look_up(tables.signs, entries) * scales).transpose(0, 1)
+            row_indices = _look_up(tables.rows, entries).transpose(0, 1)
+            if len(factors) > 1 or total.is_cpu:
                 matrices.scatter_add_(1, row_indices, values)
             else:
                 # This must give the same bits everywhere, but the atomic addition in CUDA's
@@ -199,6 +200,12 @@ class SparseCodec:
         if digits.number > 1:
             return values.bitwise_left_shift_(digits.lows).sum(-3).flatten(-2)
         return values.flatten(-3)
+
+
+def _look_up(table: Tensor, indices: Tensor) -> Tensor:
+    if table.is_cpu:  # where `take` is several times slower
+        return table.index_select(0, indices.flatten()).view(indices.shape)
+    return table.take(indices)
 
 
 def _take_columns(values: Tensor, columns: Tensor) -> Tensor:

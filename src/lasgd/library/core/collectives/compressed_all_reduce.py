@@ -57,6 +57,9 @@ from lasgd.library.core.tensors.stream_fences import StreamFences
 Scales = Sequence[tuple[int, int, float]]
 """The first offset, the end offset and the factor of each range that is rescaled."""
 
+MIN_OMITTED_ELEMENTS = 2**15
+"""From this size on, decoding a row takes a CPU longer than another call of the codec."""
+
 
 def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
     """Returns the number of blocks in each chunk when `owners` ranks reduce `elements` values."""
@@ -310,7 +313,7 @@ class CompressedRound:
         if self._codec.find_defect(host_received, total.numel()):
             self._raise_defect([(row, total.numel()) for row in host_received])
         received = self._to_device(host_received, self._received[:, part])
-        self._codec.add_decoded(received, total, [1.0] * len(weights))
+        self._add_received(received, total, 1.0)
         total.div_(weight)
 
         # This leaves Q(g a) / g in `total`.
@@ -326,10 +329,19 @@ class CompressedRound:
         # The owner's effective contribution is what remains of the compressed sum without those of
         # the others. Decoding the incoming rows a second time saves a buffer.
         total.mul_(weight)
-        self._codec.add_decoded(received, total, [-1.0] * len(weights))
+        self._add_received(received, total, -1.0)
         host_received[own_chunk].copy_(encoded, non_blocking=True)
         if not self._fences.is_on_host:
             self._fences.wait_side_stream()
+
+    def _add_received(self, received: Tensor, total: Tensor, factor: float) -> None:
+        """Adds the other members' rows to `total`, each multiplied by `factor`."""
+        parts = [received]
+        # Omitting this rank's row of zeros takes a second call, which is too costly on a GPU.
+        if total.is_cpu and total.numel() >= MIN_OMITTED_ELEMENTS:
+            parts = [received[: self._position], received[self._position + 1 :]]
+        for rows in filter(len, parts):
+            self._codec.add_decoded(rows, total, [factor] * len(rows))
 
     def check_gathered(self) -> None:
         """Raises PeerError if a gathered row is invalid."""

@@ -18,6 +18,12 @@ from lasgd.library.core.tensors.flat_layout import ModelFragment
 from lasgd.library.core.tensors.fragment_views import FragmentViews
 from lasgd.library.core.update_rule.boost_preconditioner import BoostPreconditioner
 
+MAX_EXACT_DRIFT_ELEMENTS = 2**18
+DRIFT_SAMPLE_LENGTH = 32
+DRIFT_SAMPLE_STRIDE = 1021
+"""The drift of a larger fragment is measured on short runs of elements. Their distance is prime, so
+that they cover all columns of a matrix."""
+
 
 class LatestMean:
     """A flat vector that holds the most recent all-rank mean of each parameter and buffer.
@@ -156,21 +162,21 @@ class LatestMean:
         return self._previous[: views.parameter_end]
 
     def drift(self, views: FragmentViews) -> float:
-        """Returns the L2 distance of a fragment's snapshot from its previous mean, or NaN."""
+        """Returns the L2 distance of a fragment's snapshot from its previous mean, or NaN.
+
+        For a large fragment, it is an estimate from a sample.
+        """
         if not self.is_known(views):
             return math.nan
+        sent = views.sent_parameters
         latest = self._slice(views)
-        length = tile_size(latest)
-        scratch = latest.new_empty(min(length, views.parameter_end))
-        # Chunks keep the scratch memory small. The sum stays a tensor, so a GPU synchronizes once.
-        squares = 0.0
-        for begin in range(0, views.parameter_end, length):
-            end = min(begin + length, views.parameter_end)
-            difference = torch.sub(
-                views.sent[begin:end], latest[begin:end], out=scratch[: end - begin]
-            )
-            squares = squares + torch.dot(difference, difference)
-        return math.sqrt(squares)
+        scale = 1.0
+        if len(sent) > MAX_EXACT_DRIFT_ELEMENTS:
+            sent = sent.unfold(0, DRIFT_SAMPLE_LENGTH, DRIFT_SAMPLE_STRIDE)
+            latest = latest.unfold(0, DRIFT_SAMPLE_LENGTH, DRIFT_SAMPLE_STRIDE)
+            scale = views.parameter_end / sent.numel()
+        difference = torch.sub(sent, latest).flatten()
+        return math.sqrt(scale * float(torch.dot(difference, difference)))
 
     def norm(self, views: FragmentViews) -> float:
         """Returns the L2 norm of a fragment's previous mean."""
