@@ -55,10 +55,15 @@ def link_for(delay_steps: float, step_s: float, trained_bytes: int, ranks: int =
     return Link(rate, rate)
 
 
+def links_with_nat(hosts: int, link: Link) -> list[Link]:
+    """Returns the links of hosts of which only the first accepts connections."""
+    return [link] + [replace(link, has_nat=True)] * (hosts - 1)
+
+
 @contextmanager
 def behind_nat(hosts: int, link: Link, port: int = PORT) -> Iterator[ShapedNetwork]:
     """Yields hosts of which the first accepts connections only on `port`, and the others none."""
-    with ShapedNetwork(hosts, [link] + [replace(link, has_nat=True)] * (hosts - 1)) as network:
+    with ShapedNetwork(hosts, links_with_nat(hosts, link)) as network:
         subprocess.run([*network.command_prefix(0), "nft", _FIREWALL % port], check=True)
         yield network
 
@@ -80,13 +85,13 @@ def run_on_hosts(
 ) -> Outcome:
     """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each.
 
-    The method "run" uses `lasgd run` on hosts `behind_nat`, and the others use torchrun.
+    The method "run" uses `lasgd run` on `links_with_nat`, and the others use torchrun.
     """
     hosts, local_ranks = layout
     cores = sorted(os.sched_getaffinity(0))
     folders = [folder / str(host) for host in range(hosts)]
-    links = behind_nat(hosts, link) if method == "run" else ShapedNetwork(hosts, [link] * hosts)
-    with links as network, ExitStack() as cleanup:
+    links = links_with_nat(hosts, link) if method == "run" else [link] * hosts
+    with ShapedNetwork(hosts, links) as network, ExitStack() as cleanup:
         begin_s = time.perf_counter()
         processes = []
         for host, own_folder in enumerate(folders):

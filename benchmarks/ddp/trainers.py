@@ -3,9 +3,10 @@
 The reference is the same command under plain DDP on an unlimited link, with the learning rate that
 is best for it. D is the duration of an fp32 all-reduce on the link, in steps of the reference.
 
-    links     lasgd at D = 10 and 100, each seed directly after its reference. The last seed also
-              runs at D = 10 through `lasgd run`, with NAT and only one open port
-    relay     three hosts at D = 10, under torchrun and through `lasgd run`. Two share a core
+    links     lasgd at D = 10 and 100, each seed directly after its reference. One seed also
+              runs at D = 10 through `lasgd run`, with the second host behind NAT
+    relay     three hosts at D = 10, under torchrun and through `lasgd run`. Two of them are behind
+              NAT, so they need the relay, and two share a core
     alone     one machine with the joint batch
     hooks     PyTorch's fp16 hook, PowerSGD and post-local SGD at D = 10. The last two send more
               until they have DDP's quality or are slower than lasgd. One that is as fast but worse
@@ -33,6 +34,7 @@ from shared.stored_runs import Runs, StoredRuns, add_options
 
 NAME = "ddp_trainers"
 SEEDS = (0, 1, 2)
+LAUNCHER_SEED = 1
 DELAYS = (10, 100)
 POWERSGD_RANKS = (1, 4)
 POST_LOCAL_AVERAGES = (4, 8, 16)
@@ -95,12 +97,12 @@ class Experiment:
             reference = self.run("links", "ddp", seed=seed)
             for delay in DELAYS:
                 self.run("links", "lasgd", delay, seed, reference=reference)
-                if delay == DELAYS[0] and seed == SEEDS[-1]:
+                if delay == DELAYS[0] and seed == LAUNCHER_SEED:
                     self.run("launcher", "run", delay, seed, reference=reference)
 
     def relay(self, seeds):
         for method in ("lasgd", "run") if self.name == WITH_LAYOUTS else ():
-            reference = self.run("links", "ddp", seed=SEEDS[-1])
+            reference = self.run("links", "ddp", seed=LAUNCHER_SEED)
             self.run("relay", method, DELAYS[0], layout=(3, 1), reference=reference)
 
     def alone(self, seeds):

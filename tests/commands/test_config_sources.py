@@ -86,7 +86,7 @@ def test_a_timeout_out_of_range_is_refused(name, value, said):
 
 def test_more_than_a_million_steps_per_round_are_refused():
     with pytest.raises(
-        ConfigurationError, match=r"--steps-per-round: must be less than or equal to 1000000"
+        ConfigurationError, match=r"--steps-per-round: must be 'auto' or less than .* 1000000"
     ):
         validate_settings({"steps_per_round": 1e7})
 

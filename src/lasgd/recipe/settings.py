@@ -98,9 +98,9 @@ class TrainSettings(BaseModel):
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
     """Number of fragments to split the model into; lasgd averages one per round. `auto` usually
     means 4."""
-    steps_per_round: Annotated[float, Field(gt=0, le=1e6)] = 1.0
+    steps_per_round: Literal["auto"] | Annotated[float, Field(gt=0, le=1e6)] = "auto"
     """Local steps between averaging rounds. lasgd counts those of the fastest ranks and waits at
-    most 30 s."""
+    most 30 s. `auto` means 1, and for lasgd up to 3 if rounds take CPU time from training."""
     outer_lr: Positive | None = None
     """Learning rate of the outer step. Default: 0.7 (diloco), 1 (sparseloco)."""
     top_k: Annotated[int, Field(ge=1, le=4096)] | None = None

@@ -262,7 +262,9 @@ def virtual_modules(scheduler: Scheduler, is_disk_full: Callable[[int], bool]) -
         return functools.partial(kind, scheduler, **options)
 
     return {
-        "time": _Module(time, perf_counter=read_clock, time=read_clock, sleep=sleep),
+        "time": _Module(
+            time, perf_counter=read_clock, time=read_clock, sleep=sleep, thread_time=float
+        ),
         "threading": _Module(
             threading,
             Thread=bound(Thread),

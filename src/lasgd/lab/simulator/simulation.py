@@ -55,7 +55,7 @@ class SimulationConfig:
     samples: int | None
     """The training budget in samples, summed over all ranks. None if `seconds` is given."""
     batch_size: int = 32
-    steps_per_round: float = 1.0
+    steps_per_round: float | Literal["auto"] = "auto"
     fragments: int | Literal["auto"] = "auto"
     seconds: float | None = None
     """The training budget in virtual time, as an alternative to `samples`."""
@@ -92,7 +92,7 @@ def build_cluster(
             simulation.ranks,
             samples=simulation.samples,
             seconds=simulation.seconds,
-            steps_per_round=simulation.steps_per_round,
+            steps_per_round=algorithm.steps_per_round(simulation.steps_per_round),
             fragments=simulation.num_fragments,
             wire=algorithm.wire(simulation.wire),
             model_size=(simulation.vector.elements, simulation.vector.element_bytes),

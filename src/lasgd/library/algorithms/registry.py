@@ -94,6 +94,12 @@ class Algorithm:
             return MIN_FRAGMENTS
         return 1
 
+    def steps_per_round(self, requested: float | Literal["auto"]) -> float | Literal["auto"]:
+        """Returns the pace of rounds. Only algorithms with fragments adapt it to their cost."""
+        if requested == "auto" and not self.supports_fragments:
+            return 1.0
+        return requested
+
     def wire(self, requested: str) -> str:
         """Returns the `requested` wire format. Without compression, "auto" means "fp32".
 

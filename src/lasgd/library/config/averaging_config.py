@@ -37,9 +37,9 @@ class AveragingConfig:
     fragments: int | Literal["auto"] = "auto"
     """The number of slices of the model, of which each round averages one. "auto" means 4, or 1
     for a tiny model without outer momentum."""
-    steps_per_round: float = 1.0
+    steps_per_round: float | Literal["auto"] = "auto"
     """The minimum number of local steps of the fastest ranks between two rounds. Rounds are at most
-    30 s apart. Raise it if rounds take too much CPU time from a large model on a CPU."""
+    30 s apart. "auto" means 1, and for "lasgd" up to 3 if rounds take CPU time from training."""
     averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
     """Where a GPU model's averaging buffers are, about three copies of the parameters: "device" or
     "host". The default is LASGD_AVERAGES_ON, or else "auto": on the GPU if it has ample room."""
@@ -70,7 +70,8 @@ class AveragingConfig:
 
     def __post_init__(self) -> None:
         check_integers(0, checkpoints=self.checkpoints)
-        check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
+        if self.steps_per_round != "auto":
+            check_range(1e-9, 1e6, steps_per_round=self.steps_per_round)
         check_range(0, MAX_TIMEOUT_S, checkpoint_every_s=self.checkpoint_every_s)
         check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, start_timeout_s=self.start_timeout_s)
         check_wire(self.wire)

@@ -366,7 +366,7 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         samples=plan.samples,
         seconds=plan.seconds,
         wire=config.wire,
-        steps_per_round=config.steps_per_round,
+        steps_per_round=plan.algorithm.steps_per_round(config.steps_per_round),
         fragments=plan.fragments,
         model_size=(plan.layout.size, plan.layout.dtype.itemsize),
         is_local=plan.group.is_local,

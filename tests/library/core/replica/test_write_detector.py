@@ -9,6 +9,7 @@ from torch import nn
 from lasgd.library.core.replica import write_detector
 from lasgd.library.core.replica.copy_schedule import ALL_FRAGMENTS, CopySchedule
 from lasgd.library.core.replica.write_detector import WriteDetector
+from lasgd.library.core.status.rank_counters import RankCounters
 from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.core.update_rule.update_scales import AgreedScales
 
@@ -102,6 +103,81 @@ def test_a_large_bfloat16_tensor_is_summed_without_being_converted_whole():
     assert max(event.self_cpu_memory_usage for event in profile.events()) <= 4 * limit
 
 
+def large_model() -> tuple[nn.Module, WriteDetector]:
+    """Returns a model that is too large to be summed in every step, after its first steps."""
+    model = nn.Sequential(nn.Linear(400, 300), nn.Linear(300, 500))
+    detector = WriteDetector(FlatLayout(model))
+    for _ in range(write_detector.FIRST_FULL_FINGERPRINTS):
+        detector.accept()
+    return model, detector
+
+
+@torch.no_grad()
+def step(detector: WriteDetector, write=lambda: None) -> list[str]:
+    """Makes a write between two steps, and returns the tensors in which it is found."""
+    write()
+    detector.check()
+    detector.accept()
+    return written(detector)
+
+
+def test_a_large_model_is_read_whole_only_once_in_many_steps():
+    _, detector = large_model()
+    with torch.profiler.profile() as profile:
+        for _ in range(write_detector.FULL_INTERVAL):
+            step(detector)
+    # Each of the two matrices is summed after that step, and before the next one.
+    assert sum(event.name == "aten::sum" for event in profile.events()) == 2 * 2
+
+
+@pytest.mark.parametrize("row", [0, 1, 150, 299])
+def test_a_write_to_one_row_through_data_is_found_at_once_without_a_sum(row):
+    model, detector = large_model()
+    assert step(detector, lambda: model[0].weight.data[row].zero_()) == ["0.weight"]
+
+
+@pytest.mark.parametrize("operations", [1, 2])
+def test_a_write_to_one_element_is_found_at_once_by_the_version_counter(operations):
+    model, detector = large_model()
+
+    def write() -> None:
+        for _ in range(operations):
+            model[0].weight[0, 0].add_(1.0)
+
+    assert step(detector, write) == ["0.weight"]
+
+
+def test_a_recurring_write_to_one_element_through_data_is_found_late_and_then_always():
+    model, detector = large_model()
+    steps = range(write_detector.FULL_INTERVAL)
+    found = [bool(step(detector, lambda: model[0].weight.data[0, 0].add_(1.0))) for _ in steps]
+    assert not found[0]
+    assert all(found[-5:])
+
+
+def test_weights_of_a_large_model_that_are_swapped_in_and_restored_are_no_write():
+    model, detector = large_model()
+    trained = {name: values.clone() for name, values in model.state_dict().items()}
+
+    def swap() -> None:
+        model.load_state_dict({name: values + 1 for name, values in trained.items()})
+        model.load_state_dict(trained)
+
+    assert step(detector, swap) == []
+
+
+def test_a_clamp_that_changes_nothing_counts_as_a_write_at_most_once():
+    model, detector = large_model()
+    found = [step(detector, lambda: model[0].weight.clamp_(-9, 9)) for _ in range(3)]
+    assert found == [["0.weight"], [], []]
+
+
+def test_a_clamp_that_changes_nothing_from_the_first_step_on_is_never_a_write():
+    model, _ = large_model()
+    detector = WriteDetector(FlatLayout(model))
+    assert not any(step(detector, lambda: model[0].weight.clamp_(-9, 9)) for _ in range(20))
+
+
 def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ignored():
     reports = torch.tensor([[1.0, 9.0, 1.0, 2.0], [1.0, 11.0, 0.0, 0.0], [0.0, 0.0, 0.0, 0.0]])
     scales = AgreedScales()
@@ -109,13 +185,26 @@ def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ig
     assert scales.exponents == {"a": 10}
 
 
-def copied_fragments(rounds_by_step: list[int]) -> list[int]:
-    schedule, counts = CopySchedule(), []
+def copied_fragments(rounds_by_step: list[int], interval_s: float = 0.0) -> list[int]:
+    """Returns the copies after steps of 1 s, in the middle of which the rounds begin."""
+    schedule = CopySchedule()
+    counters = RankCounters(1)
+    counts = []
     for step, rounds in enumerate(rounds_by_step):
         for _ in range(rounds):
             schedule.count_round()
-        counts.append(schedule.fragments_due(step))
+            schedule.expect_rounds(step + 0.6 + interval_s, interval_s)
+        counters.count_step(step + 1.0)
+        counts.append(schedule.fragments_due(counters))
     return counts
+
+
+def test_a_fragment_is_copied_only_before_the_step_in_which_its_round_is_due():
+    assert copied_fragments([1, 0, 0] * 3, interval_s=3.0) == [0, 0, 1] * 3
+
+
+def test_the_whole_model_is_copied_if_an_announced_round_does_not_come():
+    assert ALL_FRAGMENTS in copied_fragments([1, 0, 0, 1] + [0] * 20, interval_s=3.0)
 
 
 def test_a_straggler_copies_as_many_fragments_as_rounds_fit_into_its_step():

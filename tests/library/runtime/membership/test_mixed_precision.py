@@ -49,7 +49,9 @@ def launch(dtypes, samples=120, wire="fp32", **options) -> list:
     """Returns the model and the averaging of each rank, or what it has raised."""
     network = ScriptedNetwork(len(dtypes), deliver_at_once=True)
     models = [Model(dtype, seed) for seed, dtype in enumerate(dtypes)]
-    options |= {"samples": samples, "batch_size": 1, "config": lasgd.AveragingConfig(wire=wire)}
+    # The default pace would depend on the speed of this machine.
+    config = lasgd.AveragingConfig(wire=wire, steps_per_round=1)
+    options |= {"samples": samples, "batch_size": 1, "config": config}
 
     def rank(r):
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.002, momentum=0.9)

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import sys
+
+from lasgd.library.core.status.rank_counters import RankCounters
 
 ALL_FRAGMENTS = sys.maxsize
 
 COPIES_PER_ROUND = 8
 """While a round lasts many steps, the next fragment is copied about this many times, and not after
 every step."""
+
+MAX_STEP_GROWTH = 1.5
+"""The next step is expected to take at most this many times as long as a typical one."""
 
 
 class CopySchedule:
@@ -28,6 +34,7 @@ class CopySchedule:
         self._rounds_in_previous_step = 0
         self._idle_steps = 0  # since the latest snapshot
         self._steps_per_round = 1
+        self._timetable = (0.0, 0.0)  # when the next round is due, and the seconds between rounds
 
     # Communicator thread
 
@@ -35,18 +42,34 @@ class CopySchedule:
         """Counts the snapshot of an ordinary round."""
         self._rounds += 1
 
+    def expect_rounds(self, due_s: float, interval_s: float) -> None:
+        """Announces that rounds begin no sooner than at `due_s`, and then `interval_s` apart.
+
+        An interval of 0 means that the rounds follow each other without a pause.
+        """
+        self._timetable = (due_s, interval_s)
+
     def request_all(self) -> None:
         """Asks for copies of all fragments from now on."""
         self.wants_all = True
 
     # Training thread
 
-    def fragments_due(self, step: int) -> int:
-        """Returns how many upcoming fragments to copy at the boundary after `step` local steps."""
-        if step != self._step:
-            self._due = self._advance()
-            self._step = step
+    def fragments_due(self, counters: RankCounters) -> int:
+        """Returns how many upcoming fragments to copy at the latest step boundary."""
+        if counters.local_steps != self._step:
+            self._due = min(self._advance(), self._max_rounds_in_next_step(counters))
+            self._step = counters.local_steps
         return self._due
+
+    def _max_rounds_in_next_step(self, counters: RankCounters) -> int:
+        due_s, interval_s = self._timetable
+        step_s = counters.step_s
+        is_overdue = due_s < counters.boundary_s - interval_s
+        if not interval_s or not step_s or is_overdue:
+            return ALL_FRAGMENTS
+        next_boundary_s = counters.boundary_s + MAX_STEP_GROWTH * step_s
+        return max(0, math.ceil((next_boundary_s - due_s) / interval_s))
 
     def _advance(self) -> int:
         new_rounds = self._rounds - self._counted_rounds

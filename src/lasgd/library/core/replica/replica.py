@@ -435,7 +435,7 @@ class Replica:
             return
         try:
             step = self.counters.local_steps
-            count = self.copy_schedule.fragments_due(step)
+            count = self.copy_schedule.fragments_due(self.counters)
             self.writes.collect()
             if self.copy_schedule.wants_all or self.is_recovering or self.writes.pending:
                 count = ALL_FRAGMENTS

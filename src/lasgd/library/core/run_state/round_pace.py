@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Literal
 
 INITIAL_ROUND_INTERVAL_S = 0.05
 """The seconds between rounds until some rank has measured its step time."""
@@ -12,6 +12,12 @@ MAX_ROUND_INTERVAL_S = 30.0
 """The maximum seconds between rounds, unless one local step takes longer. Lost ranks, stop requests
 and the end of the run are only detected in rounds."""
 
+CPU_SHARE = 0.025
+MAX_AUTO_STEPS = 3.0
+"""With "auto", rounds are so far apart that the communicator takes this share of the time, but at
+most this many steps. The transport and the step boundary take about as much again. More steps would
+cost too much loss (docs/design/0090-cost-of-averaging.md)."""
+
 
 class RoundPace:
     """Converts the local steps between two rounds to seconds.
@@ -19,14 +25,21 @@ class RoundPace:
     Rounds follow the clock instead of a step count, so that a slow rank does not delay them.
     """
 
-    def __init__(self, steps_per_round: float):
-        self.steps_per_round = steps_per_round
+    def __init__(self, steps_per_round: float | Literal["auto"]):
+        self._follows_cost = steps_per_round == "auto"
+        self.steps_per_round = 1.0 if steps_per_round == "auto" else steps_per_round
+        """The target number of local steps between the starts of two consecutive rounds."""
         self.step_s = 0.0
         """The seconds of a local step of the fastest ranks; 0 until some rank has measured one."""
         self.round_interval_s = INITIAL_ROUND_INTERVAL_S
         """The target time in seconds between the starts of two consecutive rounds."""
         self.pause_s = 0.0
         """The minimum pause in seconds between the end of the latest round and the next round."""
+
+    def adapt_to_cost(self, round_cpu_steps: float) -> None:
+        """Chooses `steps_per_round` from a round's CPU time in local steps, if it was "auto"."""
+        if self._follows_cost:
+            self.steps_per_round = min(MAX_AUTO_STEPS, max(1.0, round_cpu_steps / CPU_SHARE))
 
     def update(self, step_s: float, round_s: float, remaining_s: float, may_pause: bool) -> None:
         """Sets the interval and the pause after a round.

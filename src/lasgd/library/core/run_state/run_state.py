@@ -33,7 +33,7 @@ status_header.py defines the columns, and status_table.py has the functions that
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -92,7 +92,7 @@ class SharedRunState:
         self,
         world_size: int,
         samples: int | None,
-        steps_per_round: float = 1.0,
+        steps_per_round: float | Literal["auto"] = 1.0,
         fragments: int = 1,
         seconds: float | None = None,
         wire: str = "fp32",
@@ -109,7 +109,8 @@ class SharedRunState:
         Args:
             world_size: The initial number of ranks.
             samples: The budget in samples, summed over all ranks. Give either this or `seconds`.
-            steps_per_round: The target number of local steps between the starts of two rounds.
+            steps_per_round: The target number of local steps between the starts of two rounds, or
+                "auto" to follow their CPU time.
             fragments: The number of fragments.
             seconds: The budget in seconds.
             wire: The name of the wire format, or "auto" to adapt it to the link.
@@ -205,6 +206,7 @@ class SharedRunState:
     def _update_pace(self, table: np.ndarray) -> None:
         """Adapts the format to the link, and decides when the next round is due."""
         step_s = self.speeds.step_s(self.members, table)
+        self.pace.adapt_to_cost(status_table.round_cpu_share(table))
         self.round_format.adapt_to_link(table, step_s)
 
         # After a pause, routers that limit the rate pass a burst at full speed. That would make a

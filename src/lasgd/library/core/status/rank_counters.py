@@ -17,6 +17,9 @@ RECENT_STEPS = 9
 RECENT_MERGES = 10
 """The approximate window, in merges, of the moving average of staleness."""
 
+RECENT_ROUNDS = 4
+"""The approximate window of the moving average of a round's CPU time."""
+
 
 class RankRequestFlags(IntFlag):
     """The actions that one rank can request from all, in the status header of a round."""
@@ -76,6 +79,8 @@ class RankCounters:
     waited_s: float = 0.0
     """Seconds for which the training thread has waited for the network, a lock or another rank."""
     staleness: StalenessStats = field(default_factory=StalenessStats)
+    round_cpu_s: float = 0.0
+    """The moving average of the CPU seconds per round that compete with training."""
     exchanges: int = 0
     """The number of point-to-point exchanges. Written by the thread that performs them."""
     loss: float = math.nan
@@ -133,6 +138,10 @@ class RankCounters:
     def add_wait(self, seconds: float) -> None:
         """Counts time for which the training thread has waited."""
         self.waited_s += seconds
+
+    def add_round_cpu(self, seconds: float) -> None:
+        """Records the CPU time of one round."""
+        self.round_cpu_s += (seconds - self.round_cpu_s) / RECENT_ROUNDS
 
     def count_exchange(self) -> None:
         """Counts a completed point-to-point exchange."""

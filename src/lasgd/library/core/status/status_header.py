@@ -40,6 +40,7 @@ class RankStatusField(IntEnum):
     LEFT = 7  # 1: this rank takes no more local steps
     REQUESTS = 8  # a combination of RankRequestFlags flags
     ELAPSED_S = 9  # seconds from the start of the run to this rank's latest step boundary
+    ROUND_CPU_S = 10  # CPU seconds per round that this rank's training has to share
 
 
 STATISTIC_COLUMNS = {
@@ -88,6 +89,7 @@ _RANGES = {
     "LEFT": _Range(0, 1),
     "REQUESTS": _COUNT,
     "ELAPSED_S": _SECONDS,
+    "ROUND_CPU_S": _Range(0, MAX_SECONDS),
     **{name: _Range(-each.limit, each.limit) for name, each in SHARED_STATISTICS.items()},
     "FIRST_BATCH": _COUNT,
     "LEARNING_RATE": _ANY,
@@ -143,6 +145,7 @@ def header_row(
         counters.has_left,
         counters.requests,
         counters.elapsed_s,
+        counters.round_cpu_s,
     )
 
 

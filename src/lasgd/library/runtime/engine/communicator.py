@@ -134,7 +134,11 @@ class Communicator(BackgroundComponent):
             return StopResponse()
 
         due_at_s = self._rounds.schedule(pause_s)
+        interval_s = self._run_state.pace.round_interval_s if pause_s else 0.0
+        copy_schedule = self._context.replica.copy_schedule
+        copy_schedule.expect_rounds(due_at_s, interval_s)
         self._closing.wait(max(0.0, due_at_s - time.perf_counter()))
+        copy_schedule.expect_rounds(due_at_s + interval_s, interval_s)
         if not self._is_active():
             return StopResponse()
 

@@ -25,6 +25,10 @@ from lasgd.library.runtime.engine.rank_context import RankContext
 from lasgd.library.runtime.membership.manager import MembershipManager
 from lasgd.library.runtime.monitoring.round_warnings import RoundWarnings
 
+MAX_INTERPRETER_S = 0.005
+"""A round holds the GIL for at most about this long. If a GPU computes, the rest of the round's CPU
+time delays no step."""
+
 
 class RoundExecutor:
     """Runs and times the all-reduce of each round on the communicator thread."""
@@ -40,6 +44,7 @@ class RoundExecutor:
         # The next header reports these two about the previous round, which measures the link.
         self._round_s = 0.0
         self._is_typical = False
+        self._thread_s: float | None = None  # the thread's CPU time when the latest round began
         self._warnings = RoundWarnings(context.group.rank, context.run_state)
 
     def schedule(self, delay_s: float) -> float:
@@ -69,6 +74,7 @@ class RoundExecutor:
         """Runs one all-reduce with the current members. Raises PeerError."""
         context = self._context
         sent = request.sent
+        self._measure_cpu_time()
         header = self._own_header(sent)
 
         counters = context.replica.counters
@@ -90,6 +96,17 @@ class RoundExecutor:
         return mean
 
     # The steps of a round
+
+    def _measure_cpu_time(self) -> None:
+        """Records the CPU time of this thread since the previous round began."""
+        previous_s = self._thread_s
+        self._thread_s = time.thread_time()
+        if previous_s is None:
+            return
+        cpu_s = max(0.0, self._thread_s - previous_s)
+        if self._context.replica.layout.device.type != "cpu":
+            cpu_s = min(cpu_s, MAX_INTERPRETER_S)
+        self._context.counters.add_round_cpu(cpu_s)
 
     def _own_header(self, sent: AllReduceInput) -> Tensor:
         """Returns the status header with this rank's row."""
