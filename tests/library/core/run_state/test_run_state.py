@@ -91,9 +91,16 @@ def test_ranks_run_a_round_after_a_while_whatever_the_round_interval(step_s, pau
 def test_costly_rounds_are_rarer_up_to_a_limit_unless_the_user_has_set_their_pace(
     steps_per_round, round_cpu_s, pause_s
 ):
-    ranks = run_states(2, steps_per_round=steps_per_round)
-    agree(ranks, [counters(step_s=0.1), counters(step_s=0.1, round_cpu_s=round_cpu_s)])
+    ranks = run_states(2, samples=10**9, steps_per_round=steps_per_round)
+    agree(ranks, [counters(1000, 0.1), counters(1000, 0.1, round_cpu_s=round_cpu_s)])
     assert ranks[0].pause_s == ranks[1].pause_s == pytest.approx(pause_s)
+
+
+@pytest.mark.parametrize(("steps", "pause_s"), [(0, 0.1), (100, 0.15), (400, 0.3)])
+def test_costly_rounds_become_rarer_only_gradually(steps, pause_s):
+    ranks = run_states(2, samples=10**9, steps_per_round="auto")
+    agree(ranks, [counters(steps, 0.1, round_cpu_s=1.0)] * 2)
+    assert ranks[0].pause_s == pytest.approx(pause_s)
 
 
 def test_of_two_ranks_the_faster_one_is_the_median():

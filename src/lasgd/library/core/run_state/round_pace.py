@@ -17,6 +17,9 @@ MAX_AUTO_STEPS = 3.0
 """With "auto", rounds are so far apart that the communicator takes this share of the time, but at
 most this many steps. The transport and the step boundary take about as much again. More steps would
 cost too much loss (docs/design/0090-cost-of-averaging.md)."""
+WARM_UP_STEPS = 200
+"""That limit begins at 1, and grows by 1 in this many local steps. Weights change fastest at the
+start, and a short run cannot make up for rounds that it has lacked then."""
 
 
 class RoundPace:
@@ -36,10 +39,16 @@ class RoundPace:
         self.pause_s = 0.0
         """The minimum pause in seconds between the end of the latest round and the next round."""
 
-    def adapt_to_cost(self, round_cpu_steps: float) -> None:
-        """Chooses `steps_per_round` from a round's CPU time in local steps, if it was "auto"."""
+    def adapt_to_cost(self, round_cpu_steps: float, local_steps: float) -> None:
+        """Chooses `steps_per_round`, if it was "auto".
+
+        Args:
+            round_cpu_steps: The CPU time of a round, in local steps.
+            local_steps: The steps that the fastest rank has taken so far.
+        """
         if self._follows_cost:
-            self.steps_per_round = min(MAX_AUTO_STEPS, max(1.0, round_cpu_steps / CPU_SHARE))
+            max_steps = min(MAX_AUTO_STEPS, 1 + local_steps / WARM_UP_STEPS)
+            self.steps_per_round = min(max_steps, max(1.0, round_cpu_steps / CPU_SHARE))
 
     def update(self, step_s: float, round_s: float, remaining_s: float, may_pause: bool) -> None:
         """Sets the interval and the pause after a round.
