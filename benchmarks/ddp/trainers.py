@@ -5,6 +5,7 @@ is best for it. D is the duration of an fp32 all-reduce on the link, in steps of
 
     links     lasgd at D = 10 and 100, each seed directly after its reference. One seed also
               runs at D = 10 through `lasgd run`, with the second host behind NAT
+    launcher  torchrun and `lasgd run` at D = 10 with the other seeds, one directly after the other
     relay     three hosts at D = 10, under torchrun and through `lasgd run`. Two of them are behind
               NAT, so they need the relay, and two share a core
     alone     one machine with the joint batch
@@ -100,6 +101,12 @@ class Experiment:
                 if delay == DELAYS[0] and seed == LAUNCHER_SEED:
                     self.run("launcher", "run", delay, seed, reference=reference)
 
+    def launcher(self, seeds):
+        reference = self.run("links", "ddp", seed=LAUNCHER_SEED)
+        for seed in sorted(set(seeds) - {LAUNCHER_SEED}):
+            for method in ("run", "lasgd"):
+                self.run("launcher", method, DELAYS[0], seed, reference=reference)
+
     def relay(self, seeds):
         for method in ("lasgd", "run") if self.name == WITH_LAYOUTS else ():
             reference = self.run("links", "ddp", seed=LAUNCHER_SEED)
@@ -175,6 +182,25 @@ def compare(what: str, runs, references, min_speed: float, timed=None) -> Iterat
     yield Bar(f"{what}: speed relative to DDP on an unlimited link", speed, at_least=min_speed)
 
 
+def launcher_bars(name: str, runs) -> Iterator[Bar]:
+    """Compares each run through `lasgd run` with the one under torchrun that was next to it."""
+    for layout in ("2x1", "3x1"):
+        launched = select(runs, method="run", layout=layout)
+        if not launched:
+            continue
+        torchrun = []
+        for run in launched:
+            similar = select(runs, method="lasgd", layout=layout, seed=run["seed"])
+            torchrun += select(similar, part=run["part"]) or similar
+        pairs = zip(torchrun, launched, strict=True)
+        speeds = [theirs["training_s"] / ours["training_s"] for theirs, ours in pairs]
+        what = f"{name}, lasgd run on {layout}, {len(launched)} of {len(SEEDS)} seeds"
+        yield Bar(f"{what}: the same quality", has_quality(launched, torchrun))
+        what += ": speed relative to torchrun"
+        extremes = min(speeds), max(speeds)
+        yield Bar(what, statistics.median(speeds), at_least=0.9, value_range=extremes)
+
+
 def bars(stored: Runs) -> Iterator[Bar]:
     runs = stored.values()
     for name in TRAINERS:
@@ -189,13 +215,7 @@ def bars(stored: Runs) -> Iterator[Bar]:
             own_s = mean(select(ours, seed=SEEDS[-1]), "training_s")
             is_sooner = all(own_s < other_s for other_s in good_s)
             yield Bar(f"{name}: sooner than every hook that has DDP's quality", is_sooner)
-        for run in select(runs, trainer=name, method="run"):
-            settings = {key: run[key] for key in ("trainer", "delay", "layout", "seed")}
-            torchrun = select(runs, method="lasgd", **settings)
-            what = f"{name}, lasgd run on {run['layout']}"
-            yield Bar(f"{what}: the same quality", has_quality([run], torchrun + ours))
-            speed = mean(torchrun, "training_s") / run["training_s"]
-            yield Bar(f"{what}: speed relative to torchrun", speed, at_least=0.9)
+        yield from launcher_bars(name, select(runs, trainer=name, delay=DELAYS[0]))
     padded = select(runs, part="layouts", method="ddp")
     # DDP draws the same joint batches with any number of ranks.
     references = select(runs, trainer=WITH_LAYOUTS, part="links", method="ddp")
@@ -208,7 +228,7 @@ def bars(stored: Runs) -> Iterator[Bar]:
 
 
 def main() -> int:
-    parts = ["links", "alone", "hooks", "layouts", "relay"]
+    parts = ["links", "alone", "hooks", "layouts", "launcher", "relay"]
     parser = make_parser(NAME, __doc__)
     add_options(parser)
     parser.add_argument("work", type=Path)
