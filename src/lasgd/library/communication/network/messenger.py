@@ -384,7 +384,8 @@ class Messenger:
         # This reads a copy of the peers without the lock. It only chooses the poll interval.
         for peer in list(self._peers.values()):
             stream = peer.stream
-            if not stream.is_idle or not peer.has_answered:
+            # Data that only awaits its acknowledgement needs no timer.
+            if any(stream.queues) or not peer.has_answered:
                 timeout_ms = min(timeout_ms, TICK_MS)
             if any(stream.queues) and stream.paused_until_s > self._sent_s:
                 pause_s = stream.paused_until_s - self._sent_s
@@ -473,8 +474,10 @@ class Messenger:
     def _send_packets(self, now_s: float) -> None:
         self._sent_s = now_s
         if now_s >= self._maintenance_s:
-            self._maintenance_s = now_s + TICK_MS / 1000
             self._maintain_routes(now_s)
+            is_settled = all(peer.route in peer.heard_by_route for peer in self._peers.values())
+            tick_ms = IDLE_TICK_MS if self._peers and is_settled else TICK_MS
+            self._maintenance_s = now_s + tick_ms / 1000
         is_receiving = any(
             now_s - peer.stream.received_s < self._keepalive_s(peer)
             for peer in self._peers.values()
