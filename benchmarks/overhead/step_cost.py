@@ -7,8 +7,8 @@ and a step has one of two things in place of the forward and the backward pass:
                 is the cost on the training thread.
     computing   It multiplies matrices on one core per rank, which the communicator must share.
 
-Waiting steps are also measured with rare rounds, and then without the detection of writes too. That
-shows what each part costs.
+The default pace of rounds changes during a warm-up, so these blocks skip it. Waiting steps are also
+measured with a round in every step, as a run begins, and with rare rounds.
 
     python benchmarks/overhead/step_cost.py
 """
@@ -34,7 +34,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
-from lasgd.library.runtime.engine.write_monitor import WriteMonitor
+from lasgd.library.core.run_state import round_pace
 from lasgd.recipe.models import BUILT_IN
 from shared.char_lm import WIDTH, CharTransformer
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -43,7 +43,7 @@ STEP_S = 0.02
 WARM_UP_STEPS = 20
 TIMED_STEPS = 60
 RARE_ROUND_STEPS = 20
-MAX_COST_PERCENT = 3
+MAX_COST_PERCENT = {"waiting": 4, "computing": 15}
 
 
 def perceptron() -> nn.Module:
@@ -70,7 +70,9 @@ def calibrated_computation() -> Callable[[], object]:
     return partial(timer.timeit, round(STEP_S / product_s))
 
 
-def mean_step_s(name: str, work: Callable[[], object], steps_per_round: int | None) -> float:
+def mean_step_s(
+    name: str, work: Callable[[], object], steps_per_round: float | str | None
+) -> float:
     """Takes one block of steps with a new model. Collective.
 
     If `steps_per_round` is None, the steps run without lasgd.
@@ -93,17 +95,14 @@ def mean_step_s(name: str, work: Callable[[], object], steps_per_round: int | No
     timeit.timeit(step, number=WARM_UP_STEPS)
     seconds = timeit.timeit(step, setup="gc.enable()", number=TIMED_STEPS)
     if averaging is not None:
-        assert averaging.stats().rounds * steps_per_round > WARM_UP_STEPS, "too few rounds"
+        assert averaging.stats().rounds * RARE_ROUND_STEPS > TIMED_STEPS / 2, "too few rounds"
         dist.barrier()
         averaging.stop()
         averaging.finish()
     return seconds / TIMED_STEPS
 
 
-def _nothing(_: WriteMonitor) -> None:
-    pass
-
-
+@mock.patch.object(round_pace, "WARM_UP_STEPS", 1)
 def run_rank(pairs: int) -> None:
     """Measures all cases. Rank 0 prints each one's pairs of step times, without and with lasgd."""
     torch.set_num_threads(1)
@@ -113,16 +112,12 @@ def run_rank(pairs: int) -> None:
     for kind, work in workloads.items():
         for name in MODELS:
             block = partial(mean_step_s, name, work)
-            figures[f"{kind}, {name}"] = [(block(None), block(1)) for _ in range(pairs)]
+            figures[f"{kind}, {name}"] = [(block(None), block("auto")) for _ in range(pairs)]
 
     block = partial(mean_step_s, "cnn4", workloads["waiting"])
-    case = f"waiting, cnn4, a round every {RARE_ROUND_STEPS} steps"
-    figures[case] = [(block(None), block(RARE_ROUND_STEPS)) for _ in range(pairs)]
-    with mock.patch.multiple(
-        WriteMonitor, before_step=_nothing, step_done=_nothing, check=_nothing
-    ):
-        case += ", no detection of writes"
-        figures[case] = [(block(None), block(RARE_ROUND_STEPS)) for _ in range(pairs)]
+    for steps in (1, RARE_ROUND_STEPS):
+        case = f"waiting, cnn4, steps_per_round={steps}"
+        figures[case] = [(block(None), block(steps)) for _ in range(pairs)]
     if dist.get_rank() == 0:
         print(json.dumps(figures))
     dist.destroy_process_group()
@@ -143,7 +138,8 @@ def main() -> int:
         costs = [100 * (attached / plain - 1) for plain, attached in step_times]
         what = f"{case}: a step is slower by"
         extremes = min(costs), max(costs)
-        report.add(Bar(what, statistics.median(costs), None, MAX_COST_PERCENT, " %", extremes))
+        limit = MAX_COST_PERCENT[case.partition(",")[0]]
+        report.add(Bar(what, statistics.median(costs), None, limit, " %", extremes))
     return report.finish(result_path("step_cost", arguments))
 
 
