@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from statistics import fmean
 
-from shared.markdown import table
+from shared.markdown import table, value_range
 from shared.reporting import Result, format_value
 
 
@@ -16,6 +16,8 @@ def trainers(results: Mapping[str, Result]) -> str:
     for run in results["ddp_trainers"]["figures"]["runs"].values():
         if run["part"] != "tuning":
             name = run["trainer"] + (", padded" if run["part"] == "layouts" else "")
+            if run["part"] == "launcher":
+                name += ", compared by launcher"
             method = run["method"] + (f", lr {run['lr']:g}" if run["part"] == "hooks" else "")
             groups[name, run["delay"], method, run["layout"]].append(run)
     rows = [["trainer", "hosts x ranks", "method", "D", "result", "training", "whole command"]]
@@ -25,7 +27,7 @@ def trainers(results: Mapping[str, Result]) -> str:
         if len(runs) > 1:
             result += f" ({min(values):#.4g} to {max(values):#.4g})"
         label = {"ddp": "alone" if layout == "1x1" else "DDP", "lasgd": "**lasgd**"}
-        label["run"] = "**lasgd run**, relayed"
+        label["run"] = "**lasgd run**"
         times = [f"{fmean(run[key] for run in runs):.0f} s" for key in ("training_s", "command_s")]
         rows.append([name, layout, label.get(method, method), str(delay or "-"), result, *times])
     return table(rows)
@@ -43,6 +45,17 @@ def speeds(results: Mapping[str, Result]) -> str:
             cells[run["trainer"]][run["delay"]].append(f"{100 * speed:.0f} %")
     rows = [[name, ", ".join(row[10]), ", ".join(row[100])] for name, row in sorted(cells.items())]
     return table([["trainer", "D = 10", "D = 100"], *rows])
+
+
+def launcher_speeds(results: Mapping[str, Result]) -> str:
+    """Tabulates the speed of `lasgd run` relative to torchrun."""
+    rows = [["trainer, hosts x ranks", "median speed relative to torchrun", "range"]]
+    for bar in results["ddp_trainers"]["bars"]:
+        name, _, what = bar["what"].partition(": ")
+        if what == "speed relative to torchrun":
+            extremes = value_range([100 * speed for speed in bar["among"]], 0)
+            rows.append([name, f"{100 * bar['value']:.0f} %", f"{extremes} %"])
+    return table(rows)
 
 
 def overhead(results: Mapping[str, Result]) -> str:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Mapping
 
-from shared.markdown import name_seeds, paragraph, value_range
+from shared.markdown import name_seeds, paragraph, table, value_range
 from shared.reporting import Result
 
 
@@ -27,13 +28,25 @@ def overhead(results: Mapping[str, Result]) -> str:
     """Summarizes how much longer a step takes."""
     waiting = _bar_values(results["step_cost"], "waiting")
     computing = _bar_values(results["step_cost"], "computing")
-    del waiting[len(computing) :]  # the remaining ones have parts of lasgd switched off
+    at_start = waiting[len(computing)]
+    del waiting[len(computing) :]  # the remaining ones have a fixed pace
     return paragraph(
         "With `attach`",
         f"on two ranks, a step of 20 ms takes {value_range(waiting, 0)} % longer if the CPU only",
         "waits for it, as it does for a GPU. If training keeps every core busy, it takes",
-        f"{value_range(computing, 0)} % longer. Larger batches lower that cost.",
+        f"{value_range(computing, 0)} % longer. Larger batches lower that cost. A run begins",
+        f"with a round in every step, which makes a waiting step {at_start:.0f} % longer.",
     )
+
+
+def host_cost(results: Mapping[str, Result]) -> str:
+    """Tabulates the CPU time of averaging a large model."""
+    rows = [["transport and format", "a cycle, in all-reduces", "added to a step, in fused steps"]]
+    for name, run in results["host_cost"]["figures"]["runs"].items():
+        if "Gbit/s" not in name:  # where the emulated link itself takes CPU time
+            medians = [statistics.median(run[key]) for key in ("all_reduces", "fused_steps")]
+            rows.append([name, f"{medians[0]:.1f}", f"{medians[1]:.2f}"])
+    return table(rows)
 
 
 def shard_weighting(results: Mapping[str, Result]) -> str:
