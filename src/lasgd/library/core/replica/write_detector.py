@@ -137,7 +137,8 @@ class WriteDetector:
 
     def _wait_compared(self, comparison: _Comparison) -> list[TensorSlot]:
         source, values, summed, operations = comparison
-        by_sample, by_sum = source.find_changed(*values.wait().numpy(), summed)
+        before, after = values.wait().numpy()
+        by_sample, by_sum = source.find_changed(before, after, summed)
 
         # Swapping weights in and restoring them takes two operations on each of several tensors.
         is_swap = len(operations) > 1 and min(operations.values()) >= 2
