@@ -41,8 +41,8 @@ from lasgd.library.runtime.workers import RankWorkers
 MAX_PASSES_PER_STEP = 256
 """More passes than any usual accumulation suggest that the program updates its weights by hand."""
 SGD_STEP_RATIO = 1.4
-"""With n nodes, SGD's outer momentum is at most 1 - SGD_STEP_RATIO / n. A local step is then about
-1 / n of DDP's, like its batch. More momentum would only delay the updates, which harms short runs.
+"""With n nodes, SGD's outer momentum is at most 1 - SGD_STEP_RATIO / n. A local step is then that
+fraction of DDP's. More momentum would only delay the updates, which harms short runs.
 Source: K. Chen, Q. Huo, blockwise model-update filtering (ICASSP 2016), where it is 1 - 1 / n.
 Their rounds block. Ours arrive late, and with a ratio of 0.8 a fine-tuning could lose 3 points."""
 IDLE_S = 10.0

@@ -44,8 +44,9 @@ class Int8Codec:
             # On a CPU, these two are several times as fast as `aminmax` along a dimension.
             lowest = blocks.amin(1, keepdim=True)
             highest = blocks.amax(1, keepdim=True)
+            exact_scales = torch.maximum(highest, -lowest).div_(127.0)
             # With a denormal scale, a quotient could be rounded beyond the range of int8.
-            scales.copy_(torch.maximum(highest, -lowest).div_(127.0).clamp_min_(MIN_NORMAL))
+            scales.copy_(exact_scales.clamp_min_(MIN_NORMAL))
             divisors = scales.to(blocks.dtype)
             blocks.div_(divisors).round_()
             rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]].copy_(blocks)

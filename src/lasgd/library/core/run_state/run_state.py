@@ -207,7 +207,7 @@ class SharedRunState:
         """Adapts the format to the link, and decides when the next round is due."""
         step_s = self.speeds.step_s(self.members, table)
         local_steps = float(table[:, RankStatusField.LOCAL_STEPS].max())
-        self.pace.adapt_to_cost(status_table.round_cpu_share(table), local_steps)
+        self.pace.adapt_to_cost(status_table.round_cpu_steps(table), local_steps)
         self.round_format.adapt_to_link(table, step_s)
 
         # After a pause, routers that limit the rate pass a burst at full speed. That would make a

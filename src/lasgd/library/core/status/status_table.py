@@ -65,11 +65,11 @@ def previous_round_s(table: np.ndarray) -> float:
     return min(_measured_values(table[:, RankStatusField.ROUND_S]), default=0.0)
 
 
-def round_cpu_share(table: np.ndarray) -> float:
+def round_cpu_steps(table: np.ndarray) -> float:
     """Returns the CPU time of a round in local steps, for the typical rank that knows its step."""
     columns = table[:, [RankStatusField.ROUND_CPU_S, RankStatusField.STEP_S]].tolist()
-    shares = [cpu_s / step_s for cpu_s, step_s in columns if step_s > 0]
-    return statistics.median_high(shares) if shares else 0.0
+    steps = [cpu_s / step_s for cpu_s, step_s in columns if step_s > 0]
+    return statistics.median_high(steps) if steps else 0.0
 
 
 def samples_per_s_by_rank(table: np.ndarray) -> np.ndarray:

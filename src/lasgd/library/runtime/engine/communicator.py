@@ -138,6 +138,7 @@ class Communicator(BackgroundComponent):
         copy_schedule = self._context.replica.copy_schedule
         copy_schedule.expect_rounds(due_at_s, interval_s)
         self._closing.wait(max(0.0, due_at_s - time.perf_counter()))
+        # This round begins now, so step boundaries during it copy for the following one.
         copy_schedule.expect_rounds(due_at_s + interval_s, interval_s)
         if not self._is_active():
             return StopResponse()
