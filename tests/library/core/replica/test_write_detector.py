@@ -166,6 +166,42 @@ def test_weights_of_a_large_model_that_are_swapped_in_and_restored_are_no_write(
     assert step(detector, swap) == []
 
 
+@pytest.mark.parametrize("shape", [(256, 1024), (768, 3072), (64, 4096), (256, 256, 3, 3)])
+@pytest.mark.parametrize("part", range(16))
+def test_a_write_to_a_sixteenth_of_the_columns_through_data_is_found_at_once(shape, part):
+    model = nn.ParameterList([torch.ones(shape)])
+    detector = WriteDetector(FlatLayout(model))
+    for _ in range(write_detector.FIRST_FULL_FINGERPRINTS):
+        detector.accept()
+    assert step(detector, lambda: model[0].data.chunk(16, dim=1)[part].zero_()) == ["0"]
+
+
+@pytest.mark.parametrize(("tables", "expected"), [(6, [2, 2, 2]), (2, [0, 2, 2])])
+def test_two_operations_on_two_tensors_are_no_swap_if_others_exist_or_they_recur(tables, expected):
+    model = nn.ParameterList(torch.ones(10_000, 32) for _ in range(tables))
+    detector = WriteDetector(FlatLayout(model))
+
+    def write() -> None:
+        for table in model[:2]:
+            table[5].add_(1.0)
+            table[7].add_(1.0)
+
+    found = []
+    for _ in expected:
+        for _ in range(20):
+            step(detector)
+        found.append(len(step(detector, write)))
+    assert found == expected
+
+
+def test_an_idle_clamp_of_a_small_tensor_in_every_step_causes_no_sums():
+    model, detector = large_model()
+    with torch.profiler.profile() as profile:
+        for _ in range(5):
+            step(detector, lambda: model[0].bias.clamp_(-9, 9))
+    assert not any(event.name == "aten::sum" for event in profile.events())
+
+
 def test_a_clamp_that_changes_nothing_counts_as_a_write_at_most_once():
     model, detector = large_model()
     found = [step(detector, lambda: model[0].weight.clamp_(-9, 9)) for _ in range(3)]
@@ -185,14 +221,16 @@ def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ig
     assert scales.exponents == {"a": 10}
 
 
-def copied_fragments(rounds_by_step: list[int], interval_s: float = 0.0) -> list[int]:
+def copied_fragments(
+    rounds_by_step: list[int], interval_s: float = 0.0, missed_step: int | None = None
+) -> list[int]:
     """Returns the copies after steps of 1 s, in the middle of which the rounds begin."""
     schedule = CopySchedule()
     counters = RankCounters(1)
     counts = []
     for step, rounds in enumerate(rounds_by_step):
         for _ in range(rounds):
-            schedule.count_round()
+            schedule.count_round(has_copy=step != missed_step)
             schedule.expect_rounds(step + 0.6 + interval_s, interval_s)
         counters.count_step(step + 1.0)
         counts.append(schedule.fragments_due(counters))
@@ -201,6 +239,12 @@ def copied_fragments(rounds_by_step: list[int], interval_s: float = 0.0) -> list
 
 def test_a_fragment_is_copied_only_before_the_step_in_which_its_round_is_due():
     assert copied_fragments([1, 0, 0] * 3, interval_s=3.0) == [0, 0, 1] * 3
+
+
+def test_after_a_round_without_its_copy_every_step_makes_copies_for_a_while():
+    counts = copied_fragments([1, 0, 0] * 40, interval_s=3.0, missed_step=3)
+    assert all(counts[3:30])
+    assert counts[-6:] == [0, 0, 1] * 2
 
 
 def test_the_whole_model_is_copied_if_an_announced_round_does_not_come():

@@ -16,6 +16,10 @@ every step."""
 MAX_STEP_GROWTH = 1.5
 """The next step is expected to take at most this many times as long as a typical one."""
 
+CAUTIOUS_ROUNDS = 32
+"""After a round has lacked its copy, the timetable is ignored for this many rounds. Irregular steps
+could otherwise make the same fragment miss every cycle."""
+
 
 class CopySchedule:
     """Predicts from the pace of rounds which fragments are sent before the next step boundary.
@@ -28,6 +32,7 @@ class CopySchedule:
         self.wants_all = False
         """Whether the communicator needs all fragments, for the final average."""
         self._rounds = 0  # the snapshots so far; only the communicator writes it
+        self._cautious_until = 0  # in `_rounds`; only the communicator writes it
         self._step = -1
         self._due = 0
         self._counted_rounds = 0
@@ -38,9 +43,11 @@ class CopySchedule:
 
     # Communicator thread
 
-    def count_round(self) -> None:
+    def count_round(self, has_copy: bool) -> None:
         """Counts the snapshot of an ordinary round."""
         self._rounds += 1
+        if not has_copy:
+            self._cautious_until = self._rounds + CAUTIOUS_ROUNDS
 
     def expect_rounds(self, due_s: float, interval_s: float) -> None:
         """Announces that rounds begin no sooner than at `due_s`, and then `interval_s` apart.
@@ -66,7 +73,7 @@ class CopySchedule:
         due_s, interval_s = self._timetable
         step_s = counters.step_s
         is_overdue = due_s < counters.boundary_s - interval_s
-        if not interval_s or not step_s or is_overdue:
+        if not interval_s or not step_s or is_overdue or self._rounds < self._cautious_until:
             return ALL_FRAGMENTS
         next_boundary_s = counters.boundary_s + MAX_STEP_GROWTH * step_s
         return max(0, math.ceil((next_boundary_s - due_s) / interval_s))

@@ -163,9 +163,13 @@ class FragmentStore:
 
     def is_finite(self, values: Tensor) -> bool:
         """Returns whether `values`, which are on the residual's device, are free of NaN and Inf."""
+        return self.peak(values) < math.inf
+
+    def peak(self, values: Tensor) -> float:
+        """Returns the largest magnitude of `values`, or infinity if any of them is NaN."""
         # Both extremes are NaN if any value is. This is far quicker than a norm.
-        extremes = torch.stack(torch.aminmax(values)).tolist()
-        return all(map(math.isfinite, extremes))
+        lowest, highest = torch.stack(torch.aminmax(values)).tolist()
+        return math.inf if math.isnan(highest) else max(highest, -lowest)
 
     # Changes of state, under the lock
 

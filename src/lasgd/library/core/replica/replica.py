@@ -43,6 +43,7 @@ they do nothing. They enclose the accesses to shared tensors:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -163,7 +164,6 @@ class Replica:
         until the next snapshot.
         """
         store = self.store
-        self.copy_schedule.count_round()
         with self.fences.side_stream():
             store.separate_copies_if_needed()  # here, because a step boundary must not allocate
             entry = store.states[fragment.index]
@@ -175,6 +175,7 @@ class Replica:
                     entry.read_copy()  # s <- copy of x + r
                     self.fences.after_communicator_access()
 
+            self.copy_schedule.count_round(has_copy)
             if self.writes.has_written_while_rejoining:
                 self.recovery.start(Health.JOINING)
             is_usable = has_copy and self._check_copy(entry, exponents or {})
@@ -207,7 +208,7 @@ class Replica:
                 entry.read_model(self.counters.local_steps)
                 self.fences.after_communicator_access()
             if not self.is_recovering:
-                self.recovery.check_snapshot(entry, self.store.is_finite(entry.views.sent))
+                self.recovery.check_snapshot(entry, self.store.peak(entry.views.sent))
             return self._create_input(entry.views, momentum, exponents, has_update=True)
 
     def empty_contribution(self) -> AllReduceInput:
@@ -218,12 +219,12 @@ class Replica:
         """Starts a recovery if the snapshot has diverged. Returns False if it must not be used."""
         if self.is_recovering:  # its values are not sent anyway
             return True
-        is_finite = self.store.is_finite(entry.views.sent)
+        peak = self.store.peak(entry.views.sent)
         # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
         script_may_write = self.writes.detector is not None and not self.store.is_released
-        if not is_finite and script_may_write and self.recovery.may_roll_back(entry.sent_step):
+        if peak == math.inf and script_may_write and self.recovery.may_roll_back(entry.sent_step):
             return False
-        self.recovery.check_snapshot(entry, is_finite)
+        self.recovery.check_snapshot(entry, peak)
         if self.latest_mean is not None:
             self.scales.measure_if_due(entry.views, self.latest_mean, exponents)
         return True

@@ -9,6 +9,7 @@ or returns catches up in the same way. replica_health.py has the reasons and the
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 from torch import Tensor
@@ -17,6 +18,9 @@ from lasgd.library.core.replica.fragment_state import FragmentState
 from lasgd.library.core.replica.fragment_store import FragmentStore
 from lasgd.library.core.replica.replica_hooks import ReplicaHooks
 from lasgd.library.core.status.replica_health import DivergenceDetector, Health
+
+MAX_PEAK_GROWTH = 2.0
+"""If the largest weight of a fragment grows by more in one cycle, its drift is measured exactly."""
 
 
 class Recovery:
@@ -31,6 +35,7 @@ class Recovery:
         """The reason for the latest recovery, also after it has finished."""
         self.divergence = DivergenceDetector()
         self._stage: object = 0
+        self._peaks: dict[int, float] = {}  # of each fragment's previous snapshot
         self._first_invalid_step: int | None = None  # of a copy with NaN or Inf
 
     @property
@@ -43,14 +48,17 @@ class Recovery:
         """False from the start of a recovery until the mean has been applied to the model."""
         return self.reason is Health.HEALTHY
 
-    def check_snapshot(self, entry: FragmentState, is_finite: bool) -> None:
-        """Starts a recovery if the weights to send hold NaN or Inf, or have drifted too far."""
-        if not is_finite:
+    def check_snapshot(self, entry: FragmentState, peak: float) -> None:
+        """Starts a recovery if the weights to send hold NaN or Inf, or have drifted too far.
+
+        `peak` is their `FragmentStore.peak`.
+        """
+        if peak == math.inf:
             self.start(Health.NOT_FINITE)
-        elif self._has_diverged(entry):
+        elif self._has_diverged(entry, peak):
             self.start(Health.DIVERGED)
 
-    def _has_diverged(self, entry: FragmentState) -> bool:
+    def _has_diverged(self, entry: FragmentState, peak: float) -> bool:
         latest = self._store.latest_mean
         # Once the store is frozen, divergence must not make the final average fail.
         if latest is None or self._store.is_frozen:
@@ -60,7 +68,10 @@ class Recovery:
             self._stage = stage
             self.divergence.reset()
         views = entry.views
-        drift = latest.drift(views)
+        # A sample would miss a small tensor that diverges alone.
+        has_spike = peak > MAX_PEAK_GROWTH * self._peaks.get(views.fragment.index, math.inf)
+        self._peaks[views.fragment.index] = peak
+        drift = latest.drift(views, is_exact=has_spike)
         # Weighting by speed or by shard lengthens the local steps on purpose.
         drift /= max(1.0, self._hooks.lr_scale())
         norm = partial(latest.norm, views)  # a pass over the fragment, which is rarely needed

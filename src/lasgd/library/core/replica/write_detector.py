@@ -37,6 +37,9 @@ MIN_SAMPLED_ELEMENTS = 128
 MIN_ROW_ELEMENTS = 64
 MAX_SAMPLED_ROWS = 2**18
 """A sample has an element of every row, unless the rows are shorter or more numerous than this."""
+STRIDE_FACTOR = 0.8541
+"""A stride near the length of a row would sample only a diagonal band. With this factor, any seven
+consecutive rows cover the columns evenly, and the following ones fill the gaps."""
 
 FIRST_FULL_FINGERPRINTS = 8
 FULL_INTERVAL = 37
@@ -108,10 +111,11 @@ class WriteDetector:
             return  # as after most steps
         comparison = self._begin_comparison(before, after)
         self._comparisons.append(comparison)
+        if comparison.operations.keys() & set(self._fingerprinter.large) - set(before.summed):
+            # If these operations recur soon, sums will show what they change.
+            self._last_full = self._num_accepted + FULL_INTERVAL
         slots = self._fingerprinter.slots
         if any(slots[index].section is not Section.BUFFER for index in comparison.operations):
-            # The comparison may not be evaluated in time to choose the sums of the next step.
-            self._last_full = max(self._last_full, self._num_accepted + 1)
             # No correction of the previous weights may be applied to the new ones.
             comparison.values.wait()
 
@@ -140,11 +144,11 @@ class WriteDetector:
         before, after = values.wait().numpy()
         by_sample, by_sum = source.find_changed(before, after, summed)
 
-        # Swapping weights in and restoring them takes two operations on each of several tensors.
-        is_swap = len(operations) > 1 and min(operations.values()) >= 2
-        by_version = set()
-        if not is_swap:
-            by_version = operations.keys() & source.large
+        by_version = operations.keys() & source.large
+        # Swapping weights in and restoring them takes two operations on most of the tensors.
+        has_touched_most = len(by_version) > max(1, len(source.large) / 2)
+        if has_touched_most and min(operations.values()) >= 2 and not by_sample:
+            by_version = set()
 
         # An operation may have changed nothing, as most clamps do. Only a sum can tell that.
         for index in (by_sum | by_version) - by_sample:
@@ -242,8 +246,8 @@ def _sample(flat: Tensor, rows: int) -> Tensor:
     stride = size // MIN_SAMPLED_ELEMENTS
     if MIN_ROW_ELEMENTS <= size // rows < stride and rows <= MAX_SAMPLED_ROWS:
         stride = size // rows
+    stride = max(1, int(STRIDE_FACTOR * stride))
     # With a divisor in common with the size, it could hit the same position of every row.
-    stride = max(1, stride)
     while math.gcd(stride, size) > 1:
         stride -= 1
     # From 0 on, all samples could lie on the diagonal of a square matrix.

@@ -161,17 +161,17 @@ class LatestMean:
             return self._slice(views)
         return self._previous[: views.parameter_end]
 
-    def drift(self, views: FragmentViews) -> float:
+    def drift(self, views: FragmentViews, is_exact: bool = False) -> float:
         """Returns the L2 distance of a fragment's snapshot from its previous mean, or NaN.
 
-        For a large fragment, it is an estimate from a sample.
+        For a large fragment, it is an estimate from a sample unless it `is_exact`.
         """
         if not self.is_known(views):
             return math.nan
         sent = views.sent_parameters
         latest = self._slice(views)
         scale = 1.0
-        if len(sent) > MAX_EXACT_DRIFT_ELEMENTS:
+        if len(sent) > MAX_EXACT_DRIFT_ELEMENTS and not is_exact:
             sent = sent.unfold(0, DRIFT_SAMPLE_LENGTH, DRIFT_SAMPLE_STRIDE)
             latest = latest.unfold(0, DRIFT_SAMPLE_LENGTH, DRIFT_SAMPLE_STRIDE)
             scale = views.parameter_end / sent.numel()
