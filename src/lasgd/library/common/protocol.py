@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from lasgd.library.common.errors import ConfigurationError, MalformedMessageError, escape_controls
 
-PROTOCOL_VERSION = 21
+PROTOCOL_VERSION = 22
 """Processes work together only if this number is equal. tests/test_wire_format.py fails when it has
 to be raised."""
 

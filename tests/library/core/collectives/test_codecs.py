@@ -13,7 +13,7 @@ from torch import Tensor
 
 from compressed_rounds import Ranks, codec_named
 from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.core.collectives import codec_implementations, codecs
+from lasgd.library.core.collectives import codec_implementations, codecs, compressed_all_reduce
 
 DENSE = tuple(name for name in codecs.WIRE_FORMATS if name not in ("fp32", "sparse"))
 FORMATS = (*DENSE, "sparse3", "sparse7", "sparse15")
@@ -145,6 +145,15 @@ def test_a_round_conserves_the_weighted_sum_of_the_replicas(name, ranks, size, s
     torch.testing.assert_close(
         torch.tensor(weights, dtype=torch.float64) @ models, before, rtol=0, atol=1e-12
     )
+
+
+@pytest.mark.parametrize("name", ["int8", "sparse3"])
+def test_omitting_a_ranks_own_row_of_zeros_changes_no_value(name, monkeypatch):
+    models = [randn(3, 3000), randn(3, 3000)]
+    Ranks(name, 3, 3000).average(models[0])
+    monkeypatch.setattr(compressed_all_reduce, "MIN_OMITTED_ELEMENTS", 1)
+    Ranks(name, 3, 3000).average(models[1])
+    assert torch.equal(*models)
 
 
 @pytest.mark.parametrize(("name", "rounds", "error"), [("int8", 8, 1e-9), ("sparse3", 100, 0.05)])

@@ -20,7 +20,10 @@ class Link:
         noise: float = 0.1,
         seed: int = 0,
         wire: str = "auto",
+        pace: float = 1.0,
+        is_encrypted: bool = False,
     ):
+        self._pace, self._is_encrypted = pace, is_encrypted
         self.controller = CommunicationController(wire, 4, elements, 4)
         self.controller.probe()
         self._noise, self._random, self._previous = noise, random.Random(seed), None
@@ -40,7 +43,7 @@ class Link:
             )
             self.wires.append(controller.wire)
             if self._previous:
-                controller.record(*self._previous)
+                controller.record(*self._previous, self._pace, self._is_encrypted)
             pause = (
                 0.0
                 if controller.is_probing or controller.burst_bytes
@@ -73,6 +76,19 @@ def test_the_format_has_the_least_compression_that_the_link_allows(
     link = Link(elements, seed=seed)
     link.run(latency, transfer, 500)
     assert link.share(wire, 450) > 0.95
+
+
+@pytest.mark.parametrize(
+    ("transfer", "is_encrypted", "wire"),
+    [(4, False, "fp32"), (4, True, "int8"), (60, False, "int8"), (300, False, "sparse")],
+)
+def test_a_busy_cpu_compresses_less_unless_it_would_have_to_encrypt_more(
+    transfer, is_encrypted, wire
+):
+    link = Link(pace=3.0, is_encrypted=is_encrypted)
+    link.run(0.1, 20, 100)
+    link.run(0.1, transfer, 300)
+    assert link.share(wire, 200) > 0.95
 
 
 @pytest.mark.parametrize("transfer", [400, 1600, 10_000])

@@ -191,7 +191,7 @@ def release_process_group(references: list[Any], abort: bool = False) -> None:
     """
 
     def release() -> None:
-        if abort and hasattr(references[0], "abort"):  # PyTorch 2.6 lacks it
+        if abort:
             references[0].abort()
         while references:
             references.pop()

@@ -119,11 +119,14 @@ class SparseCodec:
             scales = relative_rms.mul_(peaks).bfloat16()  # (blocks, 1, 1)
             rows[:, :2].view(torch.bfloat16).copy_(scales.squeeze(1))
 
-            is_sent = magnitudes.mul_(2) > scales
-            entries = torch.add(largest.signbit(), selected, alpha=2).add_(2).mul_(is_sent)
-            self._pack(entries.squeeze(1), rows, tables)
+            # Operations on bool tensors are several times slower, so these are all on floats.
+            is_sent = magnitudes.mul_(2).gt_(scales)
+            signs = largest.sign_().mul_(is_sent)
+            first_row_entries = torch.rsub(signs, 2.5, alpha=0.5)  # 2 if positive, 3 if negative
+            entries = first_row_entries.add_(selected, alpha=2).mul_(is_sent)
+            self._pack(entries.int().squeeze(1), rows, tables)
 
-            decoded = largest.sign_().mul_(is_sent).mul_(scales)
+            decoded = signs.mul_(scales)
             if decay:
                 matrices.mul_(decay)
             else:

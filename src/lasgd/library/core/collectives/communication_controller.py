@@ -6,14 +6,18 @@ A round's load is its payload as a fraction of the uncompressed model. A round t
 
 where a is due to latency, headers and encoding, and b is the time in which the link carries the
 model. Two durations at different loads give a, and after that each duration gives b. All ranks feed
-the controller the same measurements, so they all choose the same. With F fragments:
+the controller the same measurements, so they all choose the same. With F fragments, and rounds that
+are h steps apart because of their CPU time (round_pace.py):
 
-    b below 5 steps, or below 0.67 a F  fp32
-    b up to 32 max(1, a)                int8
+    b below 5 h, or below 0.67 a F      fp32
+    b up to 32 max(h, a)                int8
     above                               sparse, so that the payload takes p steps
 
+Compression costs CPU time, so the busier the CPU is, the slower the link must be to get it. But
+encrypting fp32 costs more than quantizing it, so an encrypted transport gets int8 from b = 5 on.
+
 A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays
-updates by a + p steps. The controller balances these costs with p = max(0.8, 4 min(a, sqrt(a))),
+updates by a + p steps. The controller balances these costs with p = max(0.8 h, 4 min(a, sqrt(a))),
 which was fitted to a small language model in an experiment that is no longer stored.
 """
 
@@ -267,7 +271,9 @@ class CommunicationController:
             return 1.0
         return codec.block_bytes / (codec.block * self._itemsize)
 
-    def record(self, size_ratio: float, steps: float, min_steps: float = 1.0) -> None:
+    def record(
+        self, size_ratio: float, steps: float, min_steps: float = 1.0, is_encrypted: bool = False
+    ) -> None:
         """Adapts to a round that took `steps` local steps.
 
         Rounds are at least `min_steps` apart. The round's format may differ from the chosen one,
@@ -286,7 +292,8 @@ class CommunicationController:
             return
 
         if self._requested_wire == "auto":
-            self.wire = self._choose_wire(load * self._elements * self._itemsize, min_steps)
+            payload_bytes = load * self._elements * self._itemsize
+            self.wire = self._choose_wire(payload_bytes, min_steps, is_encrypted)
         if self.wire == "sparse":
             # The load of a dense round does not limit that of the first sparse one.
             sparse_load = load if was_sparse else math.inf
@@ -305,7 +312,7 @@ class CommunicationController:
             return MIN_ROUNDS
         return max(MIN_ROUNDS, self.fragments)
 
-    def _choose_wire(self, payload_bytes: float, min_steps: float) -> str:
+    def _choose_wire(self, payload_bytes: float, min_steps: float, is_encrypted: bool) -> str:
         latency = self.times.latency
         transfer = self.times.transfer
         shortest_round = max(min_steps, latency)
@@ -317,6 +324,8 @@ class CommunicationController:
             return "sparse"
 
         min_duration, min_latencies = _INT8_LIMITS[self._dense_wire]
+        if not is_encrypted:
+            min_duration *= min_steps
         is_slow = latency + transfer >= min_duration
         # Quantization shortens only the transfer, so it does not help if latency dominates.
         is_bandwidth_bound = transfer > min_latencies * self.fragments * latency

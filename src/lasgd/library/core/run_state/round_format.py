@@ -19,7 +19,7 @@ from lasgd.library.core.run_state.round_pace import RoundPace
 from lasgd.library.core.run_state.run_membership import RunMembership
 from lasgd.library.core.status.rank_counters import RankRequestFlags
 from lasgd.library.core.status.status_header import RankStatusField, flags_by_rank
-from lasgd.library.core.status.status_table import previous_round_s
+from lasgd.library.core.status.status_table import is_requested, previous_round_s
 
 MAX_DEPARTURE_S = 20.0
 """The time in which a rank that leaves a run with sparse rounds sends the rest of its progress.
@@ -169,7 +169,9 @@ class RoundFormat:
         if not round_s and not isinstance(finished_codec, SparseCodec):
             return
         steps = max(round_s / step_s, 1e-9)  # a simulated round may take no time at all
-        self.controller.record(size_ratio, steps, max(1.0, self._pace.steps_per_round))
+        min_steps = max(1.0, self._pace.steps_per_round)
+        is_encrypted = is_requested(table, RankRequestFlags.ENCRYPTED)
+        self.controller.record(size_ratio, steps, min_steps, is_encrypted)
 
     def update_senders(self, table: np.ndarray) -> None:
         """Finds the ranks that had no new weights. The others carry their outer momentum."""

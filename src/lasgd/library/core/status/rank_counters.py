@@ -37,6 +37,7 @@ class RankRequestFlags(IntFlag):
     CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
     WRITES = 2048  # take this rank's weights or undo its write, because its script has made one
     RECURRING_WRITES = 4096  # amplify nothing, because this rank's script keeps writing
+    ENCRYPTED = 8192  # quantize even if the CPU is busy, because this rank encrypts what it sends
 
 
 @dataclass(slots=True)

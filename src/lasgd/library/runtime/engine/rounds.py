@@ -18,6 +18,7 @@ from lasgd.library.core.collectives.algorithm_requests import (
     FailedResponse,
     RoundPurpose,
 )
+from lasgd.library.core.status.rank_counters import RankRequestFlags
 from lasgd.library.core.status.replica_health import Health
 from lasgd.library.core.status.status_header import NO_SAMPLER, full_row, own_header
 from lasgd.library.runtime.engine.averager import Averager
@@ -116,6 +117,8 @@ class RoundExecutor:
         if not sent.weight and health == Health.HEALTHY:
             # A healthy rank sends weight 0 if it has just found NaN or Inf in these values.
             health = Health.NOT_FINITE
+        # Only the encrypted transport reports links.
+        counters.request(RankRequestFlags.ENCRYPTED, bool(context.group.links()))
         sampler_report = ()
         if context.shared_data is not None:
             sampler_report = context.shared_data.report(time.perf_counter())
