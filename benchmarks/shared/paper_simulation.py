@@ -16,11 +16,14 @@ from torch import nn
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import FLOW_WEIGHT_SIGMA
+from lasgd.lab.simulator.cpu_cost import MEASURED_CPU_COST, CpuCost
 from lasgd.lab.simulator.ddp_buckets import DDPOverlapModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
+from lasgd.library.core.collectives.codecs import WIRE_FORMATS
 from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.core.update_rule.outer_momentum import DEFAULT_BOOST, MIN_FRAGMENTS
+from lasgd.library.runtime.engine.rounds import MAX_INTERPRETER_S
 from shared.fast_cifar import FastCifar, lr_factor, make_optimizer
 from shared.paper_setups import BATCH_SIZES, JITTER, RESNET50_BYTES, SLOWDOWN, STEP_S, Setup
 from shared.push_sum_network import without_push_sum_contention
@@ -69,6 +72,18 @@ def duration_s(setup: Setup, images: Path) -> float:
     return seconds
 
 
+def _cpu_cost(scale: float) -> CpuCost:
+    """Returns the cost for ranks with a GPU, whose model has `scale` times ResNet-50's size.
+
+    LASGD pays for averaging on the host. The baselines pay nothing, because they could use NCCL.
+    """
+    rates = {}
+    for wire in WIRE_FORMATS:
+        round_s, element_s = MEASURED_CPU_COST.rates[wire]
+        rates[wire] = (round_s, element_s / scale)
+    return CpuCost(rates, max_delay_s=MAX_INTERPRETER_S)
+
+
 def _simulate(
     setup: Setup, task: FastCifar, loops: Sequence[TrainingLoop]
 ) -> tuple[nn.Module | None, float]:
@@ -95,6 +110,7 @@ def _simulate(
         wire=wire,
         adapts_steps="outer_momentum" in settings,
         buckets=DDPOverlapModel(scale * buckets.first_bytes, scale * buckets.other_bytes),
+        cpu_cost=_cpu_cost(scale),
     )
     with without_push_sum_contention(algorithm):
         return train_timed(simulation, loops)

@@ -5,13 +5,14 @@ simulator answers their requests after the modeled delay. Simultaneous events ru
 order, so simulations are deterministic.
 
     request           answered
-    ComputeGradient   after the rank's next step time
+    ComputeGradient   after the rank's next step time, plus the CPU time of its communication in
+                      the background since the previous step began
     StepOptimizer     immediately; the optimizer's time is included in the step time
     WaitNextRound     `not_before_s` after the latest all-reduce finished, but not before the
                       rank's first gradient
     WaitLastStep      immediately; the local step in progress is discarded
     AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the
-                      overlap with the backward pass
+                      overlap with the backward pass; but not before its CPU time has passed
     StartAllReduce    immediately; the all-reduce proceeds in the background
     WaitAllReduce     when the background all-reduce has finished
     WaitGossipEnd     when the rank's `exchange` coroutine has returned
@@ -24,7 +25,7 @@ the run are skipped and take no time.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -32,6 +33,7 @@ import torch
 
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
+from lasgd.lab.simulator.cpu_cost import COMMUNICATOR_SHARE, PLAIN, CpuCost
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.point_to_point import P2PRequestHandler
 from lasgd.lab.simulator.rank_state import (
@@ -75,6 +77,7 @@ class CommunicationModel:
     """The network for point-to-point messages. Required if the algorithm sends any."""
     buckets: DDPOverlapModel = NO_OVERLAP
     """The DDP buckets in which gradients are all-reduced during the backward pass."""
+    cpu_cost: CpuCost = field(default_factory=CpuCost)
 
 
 class SimulatedCluster:
@@ -155,7 +158,11 @@ class SimulatedCluster:
             network = self._communication.network
             assert network is not None, "messages need a network"
             self._p2p = P2PRequestHandler(
-                self.clock, network, (self._compute, self._exchange), self._resume
+                self.clock,
+                network,
+                (self._compute, self._exchange),
+                self._resume,
+                self._communication.cpu_cost,
             )
         for coroutine in (*self._compute, *self._communicate, *self._exchange):
             self._resume(coroutine)
@@ -202,7 +209,8 @@ class SimulatedCluster:
                     answer = self._handle(coroutine, request)
                 elif coroutine.run_state.end is None:
                     rank.work.begin()
-                    duration_s = next(rank.durations)
+                    duration_s = next(rank.durations) + rank.delay_s
+                    rank.delay_s = 0.0
                     coroutine.duration_s = duration_s
                     gradient = ScheduledCall(self._finish_gradient, coroutine)
                     clock.at(clock.now_s + duration_s, gradient)
@@ -363,7 +371,23 @@ class SimulatedCluster:
             whole_vector_end_s = self._first_bucket_s + end_s - now_s
             end_s = min(end_s, max(last_bucket_end_s, whole_vector_end_s))
             self._first_bucket_s = 0.0
+        end_s = max(end_s, now_s + self._charge_cpu_time(joined))
         self.clock.at(end_s, ScheduledCall(self._finish_all_reduce, joined))
+
+    def _charge_cpu_time(self, joined: Sequence[Any]) -> float:
+        """Returns the CPU time of an all-reduce, and delays the steps that run meanwhile."""
+        first = joined[0]
+        cost = self._communication.cpu_cost
+        kind = first.run_state.wire
+        if first.is_compute and kind == "fp32":  # which only baselines request
+            kind = PLAIN
+        cpu_s = cost.seconds(kind, first.request.sent.values.numel())
+        if first.is_async or not first.is_compute:
+            for coroutine in joined:
+                coroutine.rank.delay_s += min(cpu_s, cost.max_delay_s)
+                measured_s = min(COMMUNICATOR_SHARE * cpu_s, cost.max_delay_s)
+                coroutine.rank.counters.add_round_cpu(measured_s)
+        return cpu_s
 
     def _finish_all_reduce(self, joined: Sequence[RankCoroutine]) -> None:
         """Computes the result of the all-reduce that ends now, and delivers it to the ranks."""

@@ -10,6 +10,7 @@ from itertools import chain
 
 from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
+from lasgd.lab.simulator.cpu_cost import PLAIN, CpuCost
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 from lasgd.library.core.collectives.algorithm_requests import (
@@ -101,6 +102,7 @@ class P2PRequestHandler:
         network: NetworkModel,
         channels: Sequence[Sequence[RankCoroutine]],
         resume: Callable[[RankCoroutine, Answer], None],
+        cpu_cost: CpuCost,
     ):
         """Creates a handler for the coroutines in `channels`.
 
@@ -110,6 +112,7 @@ class P2PRequestHandler:
         self._clock = clock
         self._channels = channels
         self._resume = resume
+        self._cpu_cost = cpu_cost
         self._connections = SimulatedConnections(clock, network)
 
     def send(self, sender: RankCoroutine, request: Send) -> None:
@@ -124,9 +127,15 @@ class P2PRequestHandler:
             values = request.values.clone()
             n_bytes += values.nbytes
         message = ReceivedMessage(sender.index, values, request.weight, request.tag)
+        receiver = self._channels[request.to][request.peer]
         if request.peer != sender.index:
             sender.rank.bytes_sent += n_bytes
-        on_arrival = ScheduledCall(self._deliver, self._channels[request.to][request.peer], message)
+            if values is not None:
+                # In an all-reduce of two ranks, each sends and receives this much.
+                delay_s = self._cpu_cost.seconds(PLAIN, values.numel()) / 2
+                sender.rank.delay_s += delay_s
+                receiver.rank.delay_s += delay_s
+        on_arrival = ScheduledCall(self._deliver, receiver, message)
         self._connections.send(sender.index, request.peer, n_bytes, on_arrival)
 
     def receive(self, receiver: RankCoroutine, request: Receive) -> Answer:

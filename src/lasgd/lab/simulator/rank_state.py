@@ -63,6 +63,8 @@ class SimulatedRank:
     work: SimulatedTrainer
     stall_s: Callable[[int], float] = lambda local_step: 0.0
     """Returns how much of a local step's duration is a stall that precedes the computation."""
+    delay_s: float = 0.0
+    """The CPU time of communication in the background, which lengthens the next local step."""
     bytes_sent: int = 0
     compute_s: float = 0.0
     left_s: float | None = None

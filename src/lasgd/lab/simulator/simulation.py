@@ -22,6 +22,7 @@ from typing import Literal
 from lasgd.emulation.cluster.compute_models import ComputeModel, StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
+from lasgd.lab.simulator.cpu_cost import MEASURED_CPU_COST, CpuCost
 from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
 from lasgd.library.algorithms.registry import Algorithm
@@ -65,6 +66,8 @@ class SimulationConfig:
     """The `adapt_steps` of `attach`. If it is set, optimizers need `adapt_optimizers`."""
     buckets: DDPOverlapModel = field(default_factory=DDPOverlapModel)
     """How an all-reduce of gradients overlaps with the backward pass."""
+    cpu_cost: CpuCost = MEASURED_CPU_COST
+    """The CPU time that all-reduces and messages take. `CpuCost()` makes them free."""
 
     @property
     def num_fragments(self) -> int:
@@ -113,6 +116,6 @@ def build_cluster(
         return network.all_reduce_s(n_bytes + header_bytes)
 
     buckets = simulation.buckets if algorithm.averages_gradients else NO_OVERLAP
-    communication = CommunicationModel(all_reduce_s, network, buckets)
+    communication = CommunicationModel(all_reduce_s, network, buckets, simulation.cpu_cost)
     cluster = SimulatedCluster(algorithm, ranks, run_states, communication, record, on_round)
     return cluster, run_states

@@ -1,0 +1,39 @@
+"""The CPU time that communication takes, besides the time on the link."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+PLAIN = "plain"
+"""A bare all-reduce, which is the least that a baseline needs for uncompressed values."""
+
+COMMUNICATOR_SHARE = 0.5
+"""The share of a round's CPU time that a real communicator measures on its own thread."""
+
+
+@dataclass(frozen=True)
+class CpuCost:
+    """The CPU time of a rank for one all-reduce. The default is none."""
+
+    rates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    """The seconds per round and per element, for `PLAIN` and for each wire format of LASGD."""
+    max_delay_s: float = math.inf
+    """The most that a round in the background adds to a step. Limit it if a GPU computes."""
+
+    def seconds(self, kind: str, elements: int) -> float:
+        """Returns the CPU time of a round. One that sends only its header is free."""
+        round_s, element_s = self.rates.get(kind, (0.0, 0.0))
+        return round_s + element_s * elements if elements else 0.0
+
+
+MEASURED_CPU_COST = CpuCost(
+    {
+        PLAIN: (0.5e-3, 4.5e-9),
+        "fp32": (3e-3, 16e-9),
+        "int8": (3e-3, 24e-9),
+        "sparse": (3e-3, 32e-9),
+    }
+)
+"""Two ranks over Gloo, each on one core at 2 GHz (benchmarks/overhead/host_cost.py)."""
