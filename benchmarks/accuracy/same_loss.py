@@ -1,6 +1,8 @@
 """Repeats some stored runs of development_set.py, to check that a change has not raised the loss.
 
-python benchmarks/accuracy/same_loss.py --data cifar10.tar.xz --jobs 2 --again
+It takes the worst case, in which rounds are as far apart as their CPU time can ever make them.
+
+    python benchmarks/accuracy/same_loss.py --data cifar10.tar.xz --jobs 2 --again
 """
 
 from __future__ import annotations
@@ -16,11 +18,13 @@ from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean
 from typing import Any
+from unittest import mock
 
 import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from lasgd.library.core.run_state import round_pace
 from shared import small_images, stored_runs
 from shared.development_clusters import CLUSTERS, MIXES
 from shared.development_runs import train_lasgd
@@ -33,6 +37,7 @@ MAX_MEAN_PERCENT = 1.0
 MAX_TASK_PERCENT = 2.0
 
 
+@mock.patch.object(round_pace, "CPU_SHARE", 1e-9)
 def repeat(name: str, earlier: Mapping[str, Any], images: Path) -> dict[str, float]:
     """Trains the run "task | cluster | seed" with the learning rate of its `earlier` record."""
     torch.set_num_threads(1)

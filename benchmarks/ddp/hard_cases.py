@@ -1,8 +1,8 @@
 """Compares small DDP programs under lasgd at 6 Mbit/s with plain DDP on an unlimited link.
 
-Each argument is a program, optionally with variables, as in control.py,SGD=1. It must print its
-held-out losses as lines of the form `FINAL name value`. Needs root. Programs of the same kinds are
-in tests/support/ddp_programs.py.
+Each argument is a program, optionally with variables, as in control.py,SGD=1. It runs on two
+hosts, or on HOSTS, and must print its held-out losses as lines of the form `FINAL name value`.
+Needs root. Programs of the same kinds are in tests/support/ddp_programs.py.
 """
 
 from __future__ import annotations
@@ -28,11 +28,12 @@ SLOW = Link(0.75e6, 0.75e6)
 def measure(case: str) -> dict:
     program, *settings = case.split(",")
     variables = dict(setting.split("=") for setting in settings)
+    layout = (int(variables.get("HOSTS", 2)), 1)
     record = {}
     for method, link, padding in (("ddp", UNLIMITED, {"STEP_MS": "0"}), ("lasgd", SLOW, {})):
         with tempfile.TemporaryDirectory() as folder:
             command = [Path(program).resolve()]
-            outcome = run_on_hosts(method, command, Path(folder), link, (2, 1), variables | padding)
+            outcome = run_on_hosts(method, command, Path(folder), link, layout, variables | padding)
         record[method] = list(map(float, re.findall(r"FINAL \w+ (.*)", outcome.logs[0])))
     record["messages"] = [re.findall("lasgd: (.*)", log) for log in outcome.logs]
     return record | {"exit_codes": outcome.exit_codes, "command_s": outcome.command_s}
