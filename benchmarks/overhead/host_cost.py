@@ -17,6 +17,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -52,15 +53,21 @@ class Case(NamedTuple):
     wire: str
     link: Link = UNLIMITED
     max_all_reduces: float | None = None
+    channels: int = CHANNELS
 
 
 CASES = {
     "Gloo, fp32": Case("gloo", "auto", max_all_reduces=3.5),
     "ZeroMQ, fp32": Case("zeromq", "fp32", max_all_reduces=7),
     "ZeroMQ, sparse": Case("zeromq", "sparse", max_all_reduces=7),
+    "Gloo, int8": Case("gloo", "int8"),
+    "Gloo, sparse": Case("gloo", "sparse"),
+    "ZeroMQ, int8": Case("zeromq", "int8"),
+    "Gloo, small model": Case("gloo", "fp32", channels=16),
     "Gloo, 1 Gbit/s": Case("gloo", "auto", GIGABIT),
     "ZeroMQ, 1 Gbit/s": Case("zeromq", "auto", GIGABIT),
 }
+"""The simulator's `MEASURED_CPU_COST` comes from the cases with Gloo on an unlimited link."""
 
 
 class CpuTime(NamedTuple):
@@ -80,9 +87,9 @@ def time_calls(action: Callable[[], object], count: int) -> CpuTime:
     return CpuTime(thread_s / count, process_s / count)
 
 
-def create_step() -> tuple[nn.Module, torch.optim.Optimizer, Callable[[], None]]:
+def create_step(channels: int) -> tuple[nn.Module, torch.optim.Optimizer, Callable[[], None]]:
     """Returns a model with fixed gradients, its optimizer, and a function that takes a step."""
-    layers = [(nn.Linear(CHANNELS, CHANNELS), nn.RMSNorm(CHANNELS)) for _ in range(LAYERS)]
+    layers = [(nn.Linear(channels, channels), nn.RMSNorm(channels)) for _ in range(LAYERS)]
     model = nn.ModuleList(module for pair in layers for module in pair)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4, momentum=0.9, fused=True)
     for parameter in model.parameters():
@@ -100,7 +107,7 @@ def run_rank(case: Case, repetitions: int) -> None:
     """Prints the ratios of each repetition, and the wire format at the end."""
     dist.init_process_group("gloo")
     torch.manual_seed(dist.get_rank())
-    model, optimizer, step = create_step()
+    model, optimizer, step = create_step(case.channels)
     flat = torch.zeros(sum(parameter.numel() for parameter in model.parameters()))
     all_reduce = functools.partial(dist.all_reduce, flat)
     all_reduce()
@@ -110,7 +117,7 @@ def run_rank(case: Case, repetitions: int) -> None:
     config = lasgd.AveragingConfig(wire=case.wire, transport=case.transport)
     averaging = lasgd.attach(model, optimizer, seconds=3600, batch_size=1, config=config)
     time_calls(step, WARM_UP_STEPS)
-    record = {"all_reduces": [], "fused_steps": [], "cycle_steps": [], "all_reduce_s": []}
+    record = defaultdict(list)
     for limit, plain in zip(all_reduces, plain_steps, strict=True):
         earlier_rounds = averaging.stats().rounds
         attached = time_calls(step, TIMED_STEPS)
@@ -119,9 +126,11 @@ def run_rank(case: Case, repetitions: int) -> None:
         cycle_s = (attached.process_s - plain.process_s) * cycle_steps
         record["all_reduces"].append(cycle_s / limit.process_s)
         record["fused_steps"].append(attached.thread_s / plain.thread_s - 1)
+        record["cycle_s"].append(cycle_s)
         record["cycle_steps"].append(cycle_steps)
         record["all_reduce_s"].append(limit.process_s)
-    print("RESULT", json.dumps(record | {"wire": averaging.stats().wire}), flush=True)
+    final = {"wire": stats.wire, "elements": len(flat), "fragments": stats.fragments}
+    print("RESULT", json.dumps(record | final), flush=True)
     dist.barrier()
     averaging.stop()
     averaging.finish()
@@ -140,8 +149,9 @@ def measure(name: str, is_quick: bool) -> dict:
 def bars(runs: Runs) -> Iterator[Bar]:
     for name, run in runs.items():
         max_all_reduces = CASES[name].max_all_reduces
-        if max_all_reduces is None:
+        if CASES[name].link == GIGABIT:
             yield Bar(f"{name}: rounds are dense", run["wire"] != "sparse")
+        if max_all_reduces is None:
             continue
         for what, values, limit in (
             ("CPU time of a cycle, in all-reduces", run["all_reduces"], max_all_reduces),
