@@ -222,7 +222,7 @@ def test_scales_are_averaged_over_the_ranks_that_know_them_and_small_ones_are_ig
 
 
 def copied_fragments(
-    rounds_by_step: list[int], interval_s: float = 0.0, missed_step: int | None = None
+    rounds_by_step: list[int], interval_s: float = 0.0, missed_steps: tuple[int, ...] = ()
 ) -> list[int]:
     """Returns the copies after steps of 1 s, in the middle of which the rounds begin."""
     schedule = CopySchedule()
@@ -230,7 +230,7 @@ def copied_fragments(
     counts = []
     for step, rounds in enumerate(rounds_by_step):
         for _ in range(rounds):
-            schedule.count_round(has_copy=step != missed_step)
+            schedule.count_round(has_copy=step not in missed_steps)
             schedule.expect_rounds(step + 0.6 + interval_s, interval_s)
         counters.count_step(step + 1.0)
         counts.append(schedule.fragments_due(counters))
@@ -241,9 +241,10 @@ def test_a_fragment_is_copied_only_before_the_step_in_which_its_round_is_due():
     assert copied_fragments([1, 0, 0] * 3, interval_s=3.0) == [0, 0, 1] * 3
 
 
-def test_after_a_round_without_its_copy_every_step_makes_copies_for_a_while():
-    counts = copied_fragments([1, 0, 0] * 40, interval_s=3.0, missed_step=3)
-    assert all(counts[3:30])
+def test_after_two_rounds_without_their_copy_every_step_makes_copies_for_a_while():
+    counts = copied_fragments([1, 0, 0] * 45, interval_s=3.0, missed_steps=(3, 15))
+    assert counts[:15] == [0, 0, 1] * 5
+    assert all(counts[15:60])
     assert counts[-6:] == [0, 0, 1] * 2
 
 

@@ -16,9 +16,10 @@ every step."""
 MAX_STEP_GROWTH = 1.5
 """The next step is expected to take at most this many times as long as a typical one."""
 
+REPEAT_ROUNDS = 8
 CAUTIOUS_ROUNDS = 32
-"""After a round has lacked its copy, the timetable is ignored for this many rounds. Irregular steps
-could otherwise make the same fragment miss every cycle."""
+"""If two of REPEAT_ROUNDS rounds lack their copy, the timetable is ignored for CAUTIOUS_ROUNDS.
+Irregular steps could otherwise make the same fragment miss every cycle."""
 
 
 class CopySchedule:
@@ -32,7 +33,8 @@ class CopySchedule:
         self.wants_all = False
         """Whether the communicator needs all fragments, for the final average."""
         self._rounds = 0  # the snapshots so far; only the communicator writes it
-        self._cautious_until = 0  # in `_rounds`; only the communicator writes it
+        self._missed_round = -math.inf  # only the communicator writes these two, too
+        self._cautious_until = 0
         self._step = -1
         self._due = 0
         self._counted_rounds = 0
@@ -46,8 +48,11 @@ class CopySchedule:
     def count_round(self, has_copy: bool) -> None:
         """Counts the snapshot of an ordinary round."""
         self._rounds += 1
-        if not has_copy:
+        if has_copy:
+            return
+        if self._rounds - self._missed_round < REPEAT_ROUNDS:
             self._cautious_until = self._rounds + CAUTIOUS_ROUNDS
+        self._missed_round = self._rounds
 
     def expect_rounds(self, due_s: float, interval_s: float) -> None:
         """Announces that rounds begin no sooner than at `due_s`, and then `interval_s` apart.
