@@ -54,6 +54,38 @@ def draw_speedup(data: Mapping[str, Any], path: Path) -> None:
     save(figure, path, data)
 
 
+# The cost of a step
+
+SCALING_STYLES = {
+    "ddp": ("DDP", BLUE),
+    "powersgd": ("PowerSGD", PURPLE),
+    "diloco": ("torchft's DiLoCo", GREEN),
+    "lasgd": ("lasgd", ORANGE),
+}
+SCALING_PANELS = {"step_s": "time per step", "cpu_s": "CPU time", "peak_bytes": "peak memory"}
+
+
+def draw_scaling(runs: Mapping[str, Any], path: Path) -> None:
+    """Plots each method's costs against the size of the model, relative to no communication."""
+    figure = pyplot().figure(figsize=(9.6, 3.4), layout="constrained")
+    panels = figure.subplots(1, len(SCALING_PANELS), sharex=True)
+    ordered = sorted(runs.values(), key=lambda run: run["parameters"])
+    for axes, (key, title) in zip(panels, SCALING_PANELS.items(), strict=True):
+        for method, (label, color) in SCALING_STYLES.items():
+            own = [run for run in ordered if run["method"] == method]
+            millions = [run["parameters"] / 1e6 for run in own]
+            ratios = [run[key] / run["plain"][key] for run in own]
+            axes.plot(millions, ratios, "o-", color=color, label=label)
+        axes.axhline(1, color=GREY, linewidth=1)
+        axes.set(title=title, xscale="log", ylim=(0, None))
+        axes.set_xticks(millions, [f"{value:.3g}" for value in millions])
+        axes.minorticks_off()
+    panels[0].set_ylabel("relative to no communication")
+    panels[1].set_xlabel("millions of parameters")
+    panels[-1].legend(frameon=False, fontsize=9, labelcolor="linecolor", loc="lower right")
+    save(figure, path, runs)
+
+
 # The paper's algorithm and our additions
 
 
@@ -131,6 +163,7 @@ FIGURES = {
         "converged", lambda stored: converged_results.curves(stored["runs"]), draw_converged
     ),
     "paper_claim": Figure("paper_claim", paper_claim_data, paper_report.draw),
+    "scaling": Figure("scaling", lambda stored: stored["runs"], draw_scaling),
     "speedup": Figure(
         "development_set", lambda stored: speedups_by_mix(stored["runs"]), draw_speedup
     ),

@@ -51,6 +51,8 @@ BLOCKS = {
     "paper_headline": research_blocks.paper_headline,
     "rival": research_blocks.rival,
     "run_cards": run_cards,
+    "same_loss": user_blocks.same_loss,
+    "scaling": user_blocks.scaling,
     "shard_weighting": user_blocks.shard_weighting,
     "single_machine": research_blocks.single_machine,
 }

@@ -42,10 +42,34 @@ def overhead(results: Mapping[str, Result]) -> str:
 def host_cost(results: Mapping[str, Result]) -> str:
     """Tabulates the CPU time of averaging a large model."""
     rows = [["transport and format", "a cycle, in all-reduces", "added to a step, in fused steps"]]
-    for name, run in results["host_cost"]["figures"]["runs"].items():
-        if "Gbit/s" not in name:  # where the emulated link itself takes CPU time
+    for name, run in sorted(results["host_cost"]["figures"]["runs"].items()):
+        # An emulated link takes CPU time itself, and the small model only serves the simulator.
+        if "Gbit/s" not in name and "small" not in name:
             medians = [statistics.median(run[key]) for key in ("all_reduces", "fused_steps")]
             rows.append([name, f"{medians[0]:.1f}", f"{medians[1]:.2f}"])
+    return table(rows)
+
+
+def same_loss(results: Mapping[str, Result]) -> str:
+    """Tabulates how much the rarest rounds raise the losses of the development set."""
+    rows = [["speeds and delay", "mean increase of the loss", "range over the tasks"]]
+    for bar in results["same_loss"]["bars"]:
+        if bar["among"]:
+            cluster = bar["what"].partition(":")[0]
+            rows.append([cluster, f"{bar['value']:.1f} %", f"{value_range(bar['among'])} %"])
+    return table(rows)
+
+
+def scaling(results: Mapping[str, Result]) -> str:
+    """Tabulates the cost of a step with each method, and in parentheses without communication."""
+    rows = [["parameters", "method", "step, ms", "CPU time, ms", "peak memory, MB"]]
+    runs = results["scaling"]["figures"]["runs"].values()
+    factors = {"step_s": 1e3, "cpu_s": 1e3, "peak_bytes": 1e-6}
+    for run in sorted(runs, key=lambda run: (run["parameters"], run["method"])):
+        cells = [f"{run['parameters'] / 1e6:.3g} M", run["method"]]
+        for key, factor in factors.items():
+            cells.append(f"{factor * run[key]:,.0f} ({factor * run['plain'][key]:,.0f})")
+        rows.append(cells)
     return table(rows)
 
 

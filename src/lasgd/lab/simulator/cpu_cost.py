@@ -30,10 +30,10 @@ class CpuCost:
 
 MEASURED_CPU_COST = CpuCost(
     {
-        PLAIN: (0.5e-3, 4.5e-9),
-        "fp32": (3e-3, 16e-9),
-        "int8": (3e-3, 24e-9),
-        "sparse": (3e-3, 32e-9),
+        PLAIN: (1e-3, 4.4e-9),
+        "fp32": (10e-3, 18e-9),
+        "int8": (10e-3, 28e-9),
+        "sparse": (10e-3, 33e-9),
     }
 )
 """Two ranks over Gloo, each on one core at 2 GHz (benchmarks/overhead/host_cost.py)."""

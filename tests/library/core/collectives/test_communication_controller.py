@@ -80,7 +80,7 @@ def test_the_format_has_the_least_compression_that_the_link_allows(
 
 @pytest.mark.parametrize(
     ("transfer", "is_encrypted", "wire"),
-    [(4, False, "fp32"), (4, True, "int8"), (60, False, "int8"), (300, False, "sparse")],
+    [(4, False, "fp32"), (1.5, True, "int8"), (60, False, "int8"), (300, False, "sparse")],
 )
 def test_a_busy_cpu_compresses_less_unless_it_would_have_to_encrypt_more(
     transfer, is_encrypted, wire

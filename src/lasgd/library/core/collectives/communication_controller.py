@@ -14,7 +14,7 @@ are h steps apart because of their CPU time (round_pace.py):
     above                               sparse, so that the payload takes p steps
 
 Compression costs CPU time, so the busier the CPU is, the slower the link must be to get it. But
-encrypting fp32 costs more than quantizing it, so an encrypted transport gets int8 from b = 5 on.
+encrypting fp32 costs more than quantizing it, so an encrypted transport gets int8 from 5 / h on.
 
 A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays
 updates by a + p steps. The controller balances these costs with p = max(0.8 h, 4 min(a, sqrt(a))),
@@ -324,7 +324,9 @@ class CommunicationController:
             return "sparse"
 
         min_duration, min_latencies = _INT8_LIMITS[self._dense_wire]
-        if not is_encrypted:
+        if is_encrypted:
+            min_duration /= min_steps
+        else:
             min_duration *= min_steps
         is_slow = latency + transfer >= min_duration
         # Quantization shortens only the transfer, so it does not help if latency dominates.
