@@ -15,6 +15,7 @@ from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.cluster import STATUS_ROW_BYTES, SimulatedCluster
+from lasgd.lab.simulator.cpu_cost import CpuCost
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
 from lasgd.library.common.errors import ConfigurationError
@@ -27,7 +28,8 @@ def plan(
 ) -> SimulationConfig:
     compute = compute or StepTimes(0.1)
     network = network or NetworkModel(ranks, 1e6, latency_s=1e-4)
-    known = {"samples": ranks * steps, "batch_size": 1}
+    # These tests are about the network. test_cpu_cost.py has those about CPU time.
+    known = {"samples": ranks * steps, "batch_size": 1, "cpu_cost": CpuCost()}
     return SimulationConfig(
         registry.find(algorithm), ranks, compute, network, VECTOR, **(known | changes)
     )
