@@ -231,7 +231,8 @@ def format_value(value: Value) -> str:
 
 def _command(argv: Sequence[str]) -> str:
     # Directories are specific to the machine, so only the last component of each path is recorded.
-    words = [re.sub(r"[^=\s]*/", "", word.rstrip("/")) for word in argv[1:]]
+    # A unit such as Gbit/s is no path.
+    words = [re.sub(r"[^=\s]*(?<!bit)/", "", word.rstrip("/")) for word in argv[1:]]
     return shlex.join(
         ["python", "/".join(["benchmarks", *Path(argv[0]).resolve().parts[-2:]]), *words]
     )

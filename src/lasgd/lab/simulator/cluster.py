@@ -379,7 +379,8 @@ class SimulatedCluster:
         first = joined[0]
         cost = self._communication.cpu_cost
         kind = first.run_state.wire
-        if first.is_compute and kind == "fp32":  # which only baselines request
+        # Only baselines request all-reduces from their `compute` coroutine.
+        if first.is_compute and kind == "fp32":
             kind = PLAIN
         cpu_s = cost.seconds(kind, first.request.sent.values.numel())
         if first.is_async or not first.is_compute:

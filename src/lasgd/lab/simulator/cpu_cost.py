@@ -10,7 +10,7 @@ PLAIN = "plain"
 """A bare all-reduce, which is the least that a baseline needs for uncompressed values."""
 
 COMMUNICATOR_SHARE = 0.5
-"""The share of a round's CPU time that a real communicator measures on its own thread."""
+"""An estimate of the share of a round's CPU time that a real communicator has on its own thread."""
 
 
 @dataclass(frozen=True)
@@ -24,8 +24,10 @@ class CpuCost:
 
     def seconds(self, kind: str, elements: int) -> float:
         """Returns the CPU time of a round. One that sends only its header is free."""
-        round_s, element_s = self.rates.get(kind, (0.0, 0.0))
-        return round_s + element_s * elements if elements else 0.0
+        if not elements or kind not in self.rates:
+            return 0.0
+        round_s, element_s = self.rates[kind]
+        return round_s + element_s * elements
 
 
 MEASURED_CPU_COST = CpuCost(

@@ -7,6 +7,7 @@ from __future__ import annotations
 import math
 
 import pytest
+import torch
 from torch import nn
 
 from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
@@ -119,3 +120,22 @@ def test_the_sampled_drift_of_a_large_fragment_is_close_to_the_exact_one(columns
     moved = views.sent.view(1024, 1024)[:, columns].add_(0.5)
     exact = 0.5 * math.sqrt(moved.numel())
     assert replica.latest_mean.drift(views) == pytest.approx(exact, rel=0.1)
+
+
+def test_a_few_weights_that_diverge_between_the_samples_of_a_large_fragment_are_found():
+    model = nn.Linear(1024, 1024, bias=False)
+    counters = RankCounters(1)
+    replica = Replica(model, counters, keeps_mean=True)
+    weights = model.weight.detach().view(-1)
+
+    def run_round() -> float:
+        weights.add_(torch.randn_like(weights), alpha=1e-4)
+        counters.count_step(counters.local_steps + 1.0)
+        fragment = replica.next_fragment()
+        sent = replica.snapshot(fragment)
+        replica.correct(fragment, sent, AllReduceResult(sent.values.clone(), None))
+        return sent.weight
+
+    assert all(run_round() for _ in range(5))
+    weights[100:200] = 1e3
+    assert run_round() == 0

@@ -7,7 +7,7 @@ A round's load is its payload as a fraction of the uncompressed model. A round t
 where a is due to latency, headers and encoding, and b is the time in which the link carries the
 model. Two durations at different loads give a, and after that each duration gives b. All ranks feed
 the controller the same measurements, so they all choose the same. With F fragments, and rounds that
-are h steps apart because of their CPU time (round_pace.py):
+are h steps apart, which by default follows their CPU time (round_pace.py):
 
     b below 5 h, or below 0.67 a F      fp32
     b up to 32 max(h, a)                int8
@@ -324,7 +324,7 @@ class CommunicationController:
             return "sparse"
 
         min_duration, min_latencies = _INT8_LIMITS[self._dense_wire]
-        if is_encrypted:
+        if is_encrypted:  # then int8 takes less CPU time than fp32, and otherwise more
             min_duration /= min_steps
         else:
             min_duration *= min_steps

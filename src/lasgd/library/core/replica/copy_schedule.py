@@ -46,7 +46,7 @@ class CopySchedule:
     # Communicator thread
 
     def count_round(self, has_copy: bool) -> None:
-        """Counts the snapshot of an ordinary round."""
+        """Counts the snapshot of an ordinary round, and whether its fragment had been copied."""
         self._rounds += 1
         if has_copy:
             return
@@ -78,7 +78,8 @@ class CopySchedule:
         due_s, interval_s = self._timetable
         step_s = counters.step_s
         is_overdue = due_s < counters.boundary_s - interval_s
-        if not interval_s or not step_s or is_overdue or self._rounds < self._cautious_until:
+        has_missed_copies = self._rounds < self._cautious_until
+        if not interval_s or not step_s or is_overdue or has_missed_copies:
             return ALL_FRAGMENTS
         next_boundary_s = counters.boundary_s + MAX_STEP_GROWTH * step_s
         return max(0, math.ceil((next_boundary_s - due_s) / interval_s))

@@ -111,7 +111,8 @@ class WriteDetector:
             return  # as after most steps
         comparison = self._begin_comparison(before, after)
         self._comparisons.append(comparison)
-        if comparison.operations.keys() & set(self._fingerprinter.large) - set(before.summed):
+        without_sum = set(self._fingerprinter.large) - set(before.summed)
+        if without_sum.intersection(comparison.operations):
             # If these operations recur soon, sums will show what they change.
             self._last_full = self._num_accepted + FULL_INTERVAL
         slots = self._fingerprinter.slots
