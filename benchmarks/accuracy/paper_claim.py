@@ -39,7 +39,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.library.algorithms import registry
 from shared import paper_setups, paper_simulation, small_images, stored_runs
 from shared.coordinate_search import search_lr
+from shared.fast_cifar import FastCifar
 from shared.paper_setups import (
+    BATCH_SIZES,
     CLUSTERS,
     EPOCHS,
     HEADLINE,
@@ -114,6 +116,16 @@ def tuned_as(setup: Setup) -> Setup:
     return Setup(method, Cluster(cluster.ranks, min(cluster.gbit, HEADLINE.gbit)), epochs)
 
 
+def train(setup: Setup, lr: float, images: Path) -> dict[str, float]:
+    task = FastCifar(images, BATCH_SIZES[setup.cluster.ranks], setup.seed)
+    return paper_simulation.train(setup, task, lr)
+
+
+def duration_s(setup: Setup, images: Path) -> float:
+    task = FastCifar(images, BATCH_SIZES[setup.cluster.ranks], setup.seed)
+    return paper_simulation.duration_s(setup, task)
+
+
 class Experiment:
     """Adds runs, and the trials of their learning rates, to the stored ones. Thread-safe."""
 
@@ -131,7 +143,7 @@ class Experiment:
         trained = trained_as(setup)
         run = self._trial(trained, self._best_lr(tuned_as(setup)))
         if trained != setup:
-            duration = self._pool.submit(paper_simulation.duration_s, setup, self._images)
+            duration = self._pool.submit(duration_s, setup, self._images)
             run = run | {"seconds": duration.result()}
         return run
 
@@ -152,7 +164,7 @@ class Experiment:
 
     def _trial(self, setup: Setup, lr: float) -> dict[str, Any]:
         def wait_trained() -> dict[str, float]:
-            return self._pool.submit(paper_simulation.train, setup, lr, self._images).result()
+            return self._pool.submit(train, setup, lr, self._images).result()
 
         name = f"{setup} | lr {lr:g}"
         with self._locks[name]:  # several setups can need the same trial
@@ -177,7 +189,7 @@ def main() -> int:
     setups = dict.fromkeys(setup for part in arguments.parts for setup in PARTS[part])
     if arguments.quick:
         setups = [Setup(method, HEADLINE, epochs=0.05) for method in METHODS]
-    settings = {"quick": arguments.quick, "batch_sizes": paper_setups.BATCH_SIZES}
+    settings = {"quick": arguments.quick, "batch_sizes": BATCH_SIZES}
     stored = StoredRuns("paper_claim", arguments, run_card(settings, SEEDS), bars)
 
     with (

@@ -28,7 +28,7 @@ LABEL_SMOOTHING = 0.2
 WARMUP = 0.1
 
 
-def _whitening_filters(images: Tensor) -> Tensor:
+def whitening_filters(images: Tensor) -> Tensor:
     """Returns the largest principal components of patches, with both signs and unit variance."""
     patches = functional.unfold(images, PATCH_SIZE).transpose(1, 2).flatten(0, 1)
     variances, components = torch.linalg.eigh(patches.T @ patches / len(patches))
@@ -80,9 +80,10 @@ class FastCifar:
         self._pixels, self._labels = load_images("train", images)
         self._validation = load_images("val", images)
         self._batches = self._load_batches(batch_size, seed)
+        self.batch_size = batch_size
         self.samples_per_epoch = len(self._labels)
         torch.manual_seed(seed)
-        filters = _whitening_filters(normalize(self._pixels[::50]))
+        filters = whitening_filters(normalize(self._pixels[::50]))
         self.initial_model = FastCNN(filters).to(memory_format=torch.channels_last)
 
     def _load_batches(self, batch_size: int, seed: int) -> Iterator[tuple[Tensor, Tensor]]:
@@ -101,10 +102,10 @@ class FastCifar:
         return functional.cross_entropy(model(images), labels, label_smoothing=LABEL_SMOOTHING)
 
     @torch.no_grad()
-    def top1(self, model: nn.Module) -> float:
+    def accuracies(self, model: nn.Module) -> dict[str, float]:
         """Returns the test accuracy in percent, from each image and its mirror image together."""
         pixels, labels = self._validation
         model.eval()
         logits = [model(images) + model(images.flip(3)) for images in normalize(pixels).split(50)]
         correct = int((torch.cat(logits).argmax(1) == labels).sum())
-        return 100 * correct / len(labels)
+        return {"top1": 100 * correct / len(labels)}

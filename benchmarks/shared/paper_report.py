@@ -35,6 +35,7 @@ class PaperResults:
     runs: Runs
     epochs: float = EPOCHS
     seeds: Sequence[int] = SEEDS
+    baseline: str = "sync_sgd"
 
     def values(self, key: str, method: str, cluster: Cluster, length: float = 1) -> list[float]:
         """Returns a field, such as `top1` or `seconds`, for each seed that has been run."""
@@ -57,7 +58,7 @@ class PaperResults:
     ) -> Estimate:
         """Returns the speedup over a `baseline`, by default synchronous SGD on the same cluster."""
         seconds, top1 = self.curve(method, cluster)[-1]
-        curve = self.curve(*(baseline or ("sync_sgd", cluster)))
+        curve = self.curve(*(baseline or (self.baseline, cluster)))
         errors = [(duration_s, 100 - accuracy) for duration_s, accuracy in curve]
         return time_to_reach(100 - top1, errors).divided_by(seconds)
 

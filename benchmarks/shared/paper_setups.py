@@ -32,6 +32,15 @@ METHODS = {
     "parameter_server": "parameter server",
 }
 """The algorithms that the paper compares, with their labels."""
+LONG_METHODS = {
+    "lasgd": "`lasgd`",
+    "plain_lasgd": "plain LASGD",
+    "sync_fp16": "synchronous SGD, fp16",
+    "osgp": "OSGP",
+    "osgp_momentum": "OSGP, outer momentum",
+}
+LONG_EPOCHS = 18.0
+"""The methods and the epochs of accuracy/long_runs.py."""
 GOSSIP = ("sgp", "osgp", "ad_psgd")
 ADDITIONS = {
     "plain_lasgd": "plain LASGD",
@@ -82,6 +91,7 @@ CLUSTERS = [
     for has_straggler in (False, True)
     for gbit in (100, 10)
 ]
+LONG_CLUSTERS = [cluster for cluster in CLUSTERS if cluster.gbit == HEADLINE.gbit]
 BY_DELAY = [replace(HEADLINE, gbit=gbit) for gbit in (100, 10, 3, 1)]
 
 

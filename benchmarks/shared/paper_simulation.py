@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from pathlib import Path
+from dataclasses import replace
+from functools import partial
 
 import torch
 from torch import nn
@@ -20,12 +21,18 @@ from lasgd.lab.simulator.cpu_cost import MEASURED_CPU_COST, CpuCost
 from lasgd.lab.simulator.ddp_buckets import DDPOverlapModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.library.algorithms import registry
+from lasgd.library.algorithms.lasgd import AlgorithmSettings
+from lasgd.library.algorithms.registry import Algorithm
+from lasgd.library.core.collectives.algorithm_requests import Requests
 from lasgd.library.core.collectives.codecs import WIRE_FORMATS
+from lasgd.library.core.replica.replica import Replica
+from lasgd.library.core.run_state.run_state import SharedRunState
 from lasgd.library.core.tensors.flat_layout import FlatLayout
 from lasgd.library.core.update_rule.outer_momentum import DEFAULT_BOOST, MIN_FRAGMENTS
 from lasgd.library.runtime.engine.rounds import MAX_INTERPRETER_S
 from shared.fast_cifar import FastCifar, lr_factor, make_optimizer
-from shared.paper_setups import BATCH_SIZES, JITTER, RESNET50_BYTES, SLOWDOWN, STEP_S, Setup
+from shared.paper_setups import JITTER, RESNET50_BYTES, SLOWDOWN, STEP_S, Setup
+from shared.patch_network import PatchCifar
 from shared.push_sum_network import without_push_sum_contention
 from shared.virtual_training import TrainingLoop, train_timed
 
@@ -40,28 +47,54 @@ _VARIANTS = {
     "lasgd": ({"outer_momentum": OUTER_MOMENTUM, "boost": DEFAULT_BOOST}, "auto"),
 }
 """The settings and the wire format of the methods that are variants of `lasgd`."""
+_ALGORITHMS = {"sync_fp16": "sync_sgd", "osgp_momentum": "osgp"}
+
+Task = FastCifar | PatchCifar
 
 
-def train(setup: Setup, lr: float, images: Path) -> dict[str, float]:
-    """Returns the final top-1 accuracy in percent, which is 0 after divergence, and the duration.
+class HalfPrecisionLoop(TrainingLoop):
+    """Rounds a rank's share of the mean gradient to fp16, and the mean too, as DDP's hook does."""
 
-    `images` is a folder of `small_images.cache_images`.
+    ranks = 1
+
+    def gradient(self) -> None:
+        super().gradient()
+        self._round(self.ranks)
+
+    def update(self, progress: float) -> None:
+        self._round(1)
+        super().update(progress)
+
+    def _round(self, divisor: int) -> None:
+        for parameter in self.model.parameters():
+            parameter.grad.copy_(parameter.grad.half().div_(divisor)).mul_(divisor)
+
+
+def train(setup: Setup, task: Task, lr: float, outer_momentum: float = 0.0) -> dict[str, float]:
+    """Returns the final accuracies in percent, which are 0 after divergence, and the duration.
+
+    `outer_momentum` is for gossip, whose local momentum is lowered to keep the total.
     """
     torch.set_num_threads(1)
-    task = FastCifar(images, BATCH_SIZES[setup.cluster.ranks], setup.seed)
     loops = []
     for _ in range(setup.cluster.ranks):
         model = copy.deepcopy(task.initial_model)
-        loops.append(TrainingLoop(model, [make_optimizer(model, lr)], task.next_loss, lr_factor))
-    mean, seconds = _simulate(setup, task, loops)
-    top1 = 0.0 if mean is None else task.top1(mean)
-    return {"top1": top1, "seconds": seconds, "lr": lr}
+        optimizer = make_optimizer(model, lr)
+        group = optimizer.param_groups[0]
+        group["momentum"] = round(1 - (1 - group["momentum"]) / (1 - outer_momentum), 9)
+        if setup.method == "sync_fp16":
+            loops.append(HalfPrecisionLoop(model, [optimizer], task.next_loss, lr_factor))
+            loops[-1].ranks = setup.cluster.ranks
+        else:
+            loops.append(TrainingLoop(model, [optimizer], task.next_loss, lr_factor))
+    mean, seconds = _simulate(setup, task, loops, outer_momentum)
+    accuracies = {"top1": 0.0, "held_out": 0.0} if mean is None else task.accuracies(mean)
+    return {**accuracies, "seconds": seconds, "lr": lr}
 
 
-def duration_s(setup: Setup, images: Path) -> float:
+def duration_s(setup: Setup, task: Task) -> float:
     """Returns the `seconds` of `train` for a synchronous method, without any real gradients."""
     torch.set_num_threads(1)
-    task = FastCifar(images, BATCH_SIZES[setup.cluster.ranks], setup.seed)
     placeholder = nn.Linear(FlatLayout(task.initial_model).size, 1, bias=False)
     loops = []
     for _ in range(setup.cluster.ranks):
@@ -70,6 +103,16 @@ def duration_s(setup: Setup, images: Path) -> float:
         loops.append(TrainingLoop(model, [optimizer], lambda model: model.weight.sum()))
     _, seconds = _simulate(setup, task, loops)
     return seconds
+
+
+def _with_outer_momentum(gossip: Algorithm, momentum: float) -> Algorithm:
+    """Returns `gossip` with LASGD's outer momentum, on the mean of a rank and its neighbors."""
+
+    def exchange(replica: Replica, run_state: SharedRunState) -> Requests:
+        replica.correct = partial(replica.correct, momentum=momentum)
+        return gossip.exchange(replica, run_state)
+
+    return replace(gossip, exchange=exchange, settings=AlgorithmSettings(momentum))
 
 
 def _cpu_cost(scale: float) -> CpuCost:
@@ -85,19 +128,24 @@ def _cpu_cost(scale: float) -> CpuCost:
 
 
 def _simulate(
-    setup: Setup, task: FastCifar, loops: Sequence[TrainingLoop]
+    setup: Setup, task: Task, loops: Sequence[TrainingLoop], gossip_momentum: float = 0.0
 ) -> tuple[nn.Module | None, float]:
     cluster = setup.cluster
     settings, wire = _VARIANTS.get(setup.method, ({}, "fp32"))
-    algorithm = "lasgd" if setup.method in _VARIANTS else setup.method
+    name = "lasgd" if setup.method in _VARIANTS else _ALGORITHMS.get(setup.method, setup.method)
+    algorithm = registry.find(name, settings)
+    if gossip_momentum:
+        algorithm = _with_outer_momentum(algorithm, gossip_momentum)
     stragglers = {cluster.ranks - 1: SLOWDOWN} if cluster.has_straggler else {}
 
     vector = ModelSize(FlatLayout(task.initial_model).size)
     scale = vector.nbytes / RESNET50_BYTES
     bytes_per_s = scale * 1e9 * cluster.gbit / 8
+    if setup.method == "sync_fp16":  # the simulator counts four bytes for each value
+        bytes_per_s *= 2
     buckets = DDPOverlapModel()
     simulation = SimulationConfig(
-        registry.find(algorithm, settings),
+        algorithm,
         cluster.ranks,
         StepTimes(STEP_S, stragglers, JITTER, seed=setup.seed),
         NetworkModel(
@@ -105,12 +153,12 @@ def _simulate(
         ),
         vector,
         samples=round(setup.epochs * task.samples_per_epoch),
-        batch_size=BATCH_SIZES[cluster.ranks],
+        batch_size=task.batch_size,
         fragments=MIN_FRAGMENTS,
         wire=wire,
         adapts_steps="outer_momentum" in settings,
         buckets=DDPOverlapModel(scale * buckets.first_bytes, scale * buckets.other_bytes),
         cpu_cost=_cpu_cost(scale),
     )
-    with without_push_sum_contention(algorithm):
+    with without_push_sum_contention(name):
         return train_timed(simulation, loops)

@@ -7,6 +7,7 @@ import math
 import numpy as np
 import pytest
 
+from accuracy import paper_claim
 from shared import paper_simulation
 from shared.coordinate_search import search_lr
 from shared.interpolation import Estimate, time_to_reach
@@ -37,7 +38,7 @@ def test_ddp_overlaps_the_all_reduce_of_the_small_model_like_that_of_resnet50(im
     monkeypatch.setattr(paper_simulation, "JITTER", 0.0)
     steps = 20
     epochs = steps * HEADLINE.ranks * BATCH_SIZES[HEADLINE.ranks] / SAMPLES
-    seconds = paper_simulation.duration_s(Setup("sync_sgd", HEADLINE, epochs), images)
+    seconds = paper_claim.duration_s(Setup("sync_sgd", HEADLINE, epochs), images)
     # The all-reduce begins after the forward pass. The run may notice its end one step late.
     assert seconds / steps == pytest.approx(STEP_S * (1 / 3 + HEADLINE.delay), rel=0.07)
 
@@ -45,7 +46,7 @@ def test_ddp_overlaps_the_all_reduce_of_the_small_model_like_that_of_resnet50(im
 def test_a_round_of_sgp_takes_one_step_and_one_message_on_a_slow_link(images):
     steps = 100  # competing messages need a while to drive the ranks apart
     epochs = steps * SLOW_LINK.ranks * BATCH_SIZES[SLOW_LINK.ranks] / SAMPLES
-    seconds = paper_simulation.duration_s(Setup("sgp", SLOW_LINK, epochs), images)
+    seconds = paper_claim.duration_s(Setup("sgp", SLOW_LINK, epochs), images)
     message_s = 8 * RESNET50_BYTES / (1e9 * SLOW_LINK.gbit)
     assert seconds / steps == pytest.approx(STEP_S + message_s, rel=0.05)
 
@@ -53,8 +54,8 @@ def test_a_round_of_sgp_takes_one_step_and_one_message_on_a_slow_link(images):
 @pytest.mark.parametrize("method", ["sync_sgd", "sgp"])
 def test_a_synchronous_run_takes_as_long_without_real_gradients(method, images):
     setup = Setup(method, Cluster(8, 10, has_straggler=True), epochs=2)
-    trained = paper_simulation.train(setup, 0.1, images)
-    assert paper_simulation.duration_s(setup, images) == trained["seconds"]
+    trained = paper_claim.train(setup, 0.1, images)
+    assert paper_claim.duration_s(setup, images) == trained["seconds"]
 
 
 def test_a_less_accurate_method_is_compared_with_a_shorter_synchronous_run():
