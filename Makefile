@@ -14,8 +14,8 @@ WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal
 # and the relay's contract, because a ZeroMQ message takes 10 ms under Wine on a busy machine.
 # The runs of Linux with Windows are among the slow tests.
 WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
-	$(addprefix tests/library/,algorithms checkpoint common communication core recording run_folder system) \
-	--deselect tests/library/communication/transport/test_contract.py::TestZmqRelayed
+	$(addprefix tests/,algorithms common communication core storage system) \
+	--deselect tests/communication/transport/test_contract.py::TestZmqRelayed
 
 .PHONY: install windows train test test-smoke test-all test-wine check docs wheel
 

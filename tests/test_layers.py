@@ -7,18 +7,20 @@ import functools
 import re
 import subprocess
 import sys
+from collections import Counter
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
 import lasgd
-from lasgd.library.algorithms import registry
+from lasgd.algorithms import registry
 
 ROOT = Path(lasgd.__file__).parent
 
-LAYERS = ("library", "ddp", "launcher", "emulation", "recipe", "lab", "commands")
-"""The folders of the package. Each may import from itself and from those before it."""
+LIBRARY = ("core", "algorithms", "communication", "config", "runtime", "storage", "api")
+LAYERS = ("system", "common", *LIBRARY, "ddp", "launcher", "emulation", "recipe", "lab", "commands")
+"""The top level of the package. Each layer may import from itself and from those before it."""
 
 MODULES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts): path
@@ -65,22 +67,19 @@ def test_no_module_branches_on_the_kind_of_rendezvous_or_transport():
 
 def test_the_recipe_trains_through_the_public_api_alone():
     """Of the library, it may use only helpers that know nothing of a run, and the file formats."""
-    allowed = ("library.common.", "library.system.", "library.run_folder.")
     for name, path in MODULES.items():
         if layer_of(name) == "recipe":
-            imported = {
-                module for module in imports_of_lasgd(path) if layer_of(module) == "library"
-            }
-            assert {module for module in imported if not module.startswith(allowed)} == set(), name
+            imported = {module for module in imports_of_lasgd(path) if layer_of(module) in LIBRARY}
+            assert all(module.startswith("storage.run_folder.") for module in imported), name
             assert not re.search(r"averaging\.(runtime|_)", path.read_text(encoding="utf-8")), name
 
 
 def test_other_packages_know_multi_gpu_nodes_only_through_the_role_that_attach_chooses():
-    nodes = "library.runtime.nodes."
+    nodes = "runtime.nodes."
     for name, path in MODULES.items():
         imported = {module for module in imports_of_lasgd(path) if module.startswith(nodes)}
         allowed = {nodes + "role"}
-        if name in ("library.api", "ddp.engine"):  # the two that begin a run
+        if name in ("api.attach", "ddp.engine"):  # the two that begin a run
             allowed.add(nodes + "role_selection")
         assert name.startswith(nodes) or imported <= allowed, name
 
@@ -105,10 +104,28 @@ def test_no_two_folders_need_each_other():
     """The modules directly in a folder may import from its subfolders, but not the reverse."""
     imported = {path.parent: set() for path in MODULES.values()}
     for path in MODULES.values():
-        folders = {MODULES[name].parent for name in imports_of_lasgd(path)}
+        folders = {MODULES[name].parent for name in imports_of_lasgd(path)} - {ROOT}
         assert not folders & set(path.parent.parents), f"{path} imports from a folder above it"
         imported[path.parent] |= folders - {path.parent}
     TopologicalSorter(imported).prepare()
+
+
+def test_no_path_repeats_a_word():
+    for name in MODULES:
+        words = [re.sub("(?<=ss)es$|(?<!s)s$", "", word) for word in re.split("[._]", name)]
+        assert len(set(words)) == len(words), name
+
+
+def test_two_modules_share_a_name_only_if_they_do_the_same_job():
+    names = Counter(path.stem for path in MODULES.values())
+    assert {name for name, count in names.items() if count > 1} == {"unlike_data"}
+
+
+def test_the_folders_of_the_tests_mirror_those_of_the_source():
+    tests = Path(__file__).parent
+    folders = {path.parent.relative_to(tests) for path in tests.glob("*/**/test_*.py")}
+    others = {str(folder) for folder in folders if not (ROOT / folder).is_dir()}
+    assert others == {"benchmarks", "docs", "endtoend", "examples"}
 
 
 def test_every_layer_exists():
@@ -122,7 +139,7 @@ def test_every_layer_is_a_package_because_the_wheel_omits_other_folders():
     assert folders == {path.parent for path in ROOT.rglob("__init__.py")}
 
 
-@pytest.mark.parametrize("package", ["library/communication", "library/runtime", "lab/simulator"])
+@pytest.mark.parametrize("package", ["communication", "runtime", "lab/simulator"])
 def test_drivers_know_no_algorithm_by_name(package):
     # attach's default value is an option like any other; no code may depend on it.
     names = set(registry.names())
@@ -157,7 +174,7 @@ def test_public_names_exist():
 
 def test_nothing_that_ranks_decide_reads_the_wall_clock():
     """The clocks of machines may be hours apart, and may jump."""
-    deciding = re.compile(r"library\.(algorithms|core|communication|checkpoint|runtime)|launcher")
+    deciding = re.compile(r"algorithms|core|communication|storage.checkpoint|runtime|launcher")
     reading = re.compile(r"(?<!`)time\.time(_ns)?\b|datetime\.now|st_mtime")
     readers = [
         name
@@ -166,6 +183,6 @@ def test_nothing_that_ranks_decide_reads_the_wall_clock():
     ]
     # These show a time to the user, or order the failures of one machine's processes.
     assert readers == [
-        "launcher.processes.rank_process",
+        "launcher.processes.rank_main",
         "launcher.processes.supervisor",
     ]

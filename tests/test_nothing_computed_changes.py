@@ -22,8 +22,8 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
+from lasgd.algorithms import registry
 from lasgd.lab.simulator.recipe_run import run_simulation
-from lasgd.library.algorithms import registry
 from lasgd.recipe.settings import SimulationSettings
 
 STORED = Path(__file__).with_name("same_results.json")

@@ -1,4 +1,4 @@
-"""Only `library/system` depends on the operating system."""
+"""Only `system` depends on the operating system."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import lasgd
 
 ROOT = Path(lasgd.__file__).parent
-EXEMPT = ("library/system/", "emulation/network_namespaces.py")  # the second one needs Linux
+EXEMPT = ("system/", "emulation/network_namespaces.py")  # the second one needs Linux
 
 MODULES = {"fcntl", "resource", "pwd", "grp", "termios", "tty", "pty", "select", "msvcrt", "winreg"}
 PORTABLE_NAMES = {
@@ -107,6 +107,6 @@ def test_a_dependency_is_found(source):
 
 
 def test_the_package_imports_nothing_else_of_lasgd():
-    for path in (ROOT / "library" / "system").glob("*.py"):
+    for path in (ROOT / "system").glob("*.py"):
         source = path.read_text(encoding="utf-8")
-        assert not re.findall(r"(?:from|import) lasgd(?!\.library\.system)", source), path.name
+        assert not re.findall(r"(?:from|import) lasgd(?!\.system)", source), path.name

@@ -17,7 +17,7 @@ import pytest
 
 import lasgd
 from lasgd.__main__ import main
-from lasgd.library.common.extras import EXTRAS, require
+from lasgd.common.extras import EXTRAS, require
 
 SOURCES = Path(lasgd.__file__).parent
 PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text(encoding="utf-8"))[
@@ -30,7 +30,7 @@ ALONE = f"""
 import sys
 sys.modules.update(dict.fromkeys({sorted(IN_EXTRAS)}))  # as good as not installed
 import torch, lasgd
-from lasgd.library.algorithms import registry
+from lasgd.algorithms import registry
 
 for name in registry.names():
     model = torch.nn.Linear(2, 1)

@@ -20,19 +20,19 @@ from typing import Any
 import msgspec
 
 import lasgd
-from lasgd.library.common.protocol import PROTOCOL_VERSION
-from lasgd.library.communication.network.key_value_service import KeyValueService
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.core.run_state.run_state import EndReason
-from lasgd.library.core.status import status_header
-from lasgd.library.core.status.rank_counters import SHARED_STATISTICS, RankRequestFlags
-from lasgd.library.core.status.replica_health import Health
-from lasgd.library.recording.rank_reports import RankReport
-from lasgd.library.run_folder.records import RankSummary
+from lasgd.common.protocol import PROTOCOL_VERSION
+from lasgd.communication.network.key_value_service import KeyValueService
+from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.status import header
+from lasgd.core.status.health import Health
+from lasgd.core.status.rank_counters import SHARED_STATISTICS, RankRequestFlags
+from lasgd.storage.recording.rank_reports import RankReport
+from lasgd.storage.run_folder.records import RankSummary
 
 SOURCES, PINNED = Path(lasgd.__file__).parent, Path(__file__).with_name("wire_format.txt")
 HOW_TO_RAISE = (
-    "raise PROTOCOL_VERSION in src/lasgd/library/common/protocol.py by one, then run `python "
+    "raise PROTOCOL_VERSION in src/lasgd/common/protocol.py by one, then run `python "
     "tests/test_wire_format.py`"
 )
 ENCODED_SAMPLES = ("packets", "codecs", "point_to_point", "weights")
@@ -102,7 +102,7 @@ def wire_format() -> list[str]:
 
     lines = {line for path in SOURCES.rglob("*.py") for line in formats_in(path)}
     # The ranks compare the names of the shared statistics by themselves.
-    columns = [name for name in status_header._RANGES if name not in SHARED_STATISTICS]
+    columns = [name for name in header._RANGES if name not in SHARED_STATISTICS]
     lines.add(f"status header {', '.join(columns)}")
     lines.add(
         "operations "
@@ -110,7 +110,7 @@ def wire_format() -> list[str]:
     )
     lines.add(f"ends {', '.join(EndReason.__members__)}")
     lines.add(f"report {', '.join([*RankReport.model_fields, *RankSummary.model_fields])}")
-    for values in (status_header.RankStatusField, RankRequestFlags, Health):
+    for values in (header.RankStatusField, RankRequestFlags, Health):
         lines.add(f"values {describe(values)}")
     lines |= {
         f"samples {name} {short_hash(b''.join(TARGETS[name].seeds()))}" for name in ENCODED_SAMPLES
@@ -126,12 +126,12 @@ def test_the_wire_format_changes_only_together_with_the_protocol_version():
 
 def test_the_status_header_has_a_range_for_every_column_in_its_order():
     named = [
-        *status_header.RankStatusField.__members__,
+        *header.RankStatusField.__members__,
         *SHARED_STATISTICS,
-        *status_header.RankMetricField.__members__,
+        *header.RankMetricField.__members__,
     ]
-    assert list(status_header._RANGES)[: len(named)] == named
-    assert len(status_header._RANGES) == status_header.HEADER_COLUMNS
+    assert list(header._RANGES)[: len(named)] == named
+    assert len(header._RANGES) == header.HEADER_COLUMNS
 
 
 if __name__ == "__main__":

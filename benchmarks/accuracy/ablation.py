@@ -37,7 +37,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.lab.simulator.cluster import SimulatedCluster
+from lasgd.lab.simulator.driver import SimulatedCluster
 from shared import small_images, stored_runs
 from shared.ablation_mechanisms import MECHANISMS
 from shared.ablation_tables import DEFAULT, comparisons

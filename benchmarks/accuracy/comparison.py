@@ -33,11 +33,16 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.commands.compare import parse_entries
-from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, slugify, to_cli_options
+from lasgd.common.errors import ConfigurationError
+from lasgd.lab.compare.plan import (
+    ComparisonEntry,
+    ComparisonPlan,
+    RunResult,
+    slugify,
+    to_cli_options,
+)
 from lasgd.lab.compare.report import write_report
-from lasgd.lab.compare.results import RunResult
 from lasgd.lab.compare.runner import ComparisonRunner
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import TrainSettings
 from peers import registry
 from shared.comparison_runs import (

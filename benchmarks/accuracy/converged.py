@@ -23,12 +23,12 @@ from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from lasgd.common.errors import DivergenceError
 from lasgd.lab.simulator import recipe_run
-from lasgd.library.common.errors import DivergenceError
-from lasgd.library.run_folder.records import read_lines, read_run
 from lasgd.recipe.data.images import ImageFileDataset
 from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.setup import make_optimizer
+from lasgd.recipe.training import make_optimizer
+from lasgd.storage.run_folder.records import read_lines, read_run
 from shared import stored_runs
 from shared.converged_results import BATCH_SIZE, EPOCHS, RANKS, SLOWDOWN, STEP_S, TARGET, TITLES
 from shared.coordinate_search import search_lr

@@ -35,8 +35,8 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.library.common.errors import format_count
-from lasgd.library.core.update_rule.outer_momentum import DEFAULT_BOOST
+from lasgd.common.errors import format_count
+from lasgd.core.update_rule.outer_momentum import DEFAULT_BOOST
 from shared import small_images, stored_runs
 from shared.coordinate_search import search_lr
 from shared.development_clusters import (

@@ -38,14 +38,13 @@ from torch.nn import functional
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from lasgd.algorithms import registry
+from lasgd.core.collectives.controller import QUANTIZE_STEPS
+from lasgd.core.update_rule.outer_momentum import default_outer_settings, groups_with_rules
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
-from lasgd.library.algorithms import registry
-from lasgd.library.core.collectives.communication_controller import QUANTIZE_STEPS
-from lasgd.library.core.update_rule.optimizer_rules import groups_with_rules
-from lasgd.library.core.update_rule.outer_momentum import default_outer_settings
-from lasgd.library.system.cpu_cores import usable_cores
+from lasgd.system.host import usable_cores
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.small_images import (
     BATCH,

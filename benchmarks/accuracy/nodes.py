@@ -34,7 +34,7 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 import lasgd
-from lasgd.library.system.ports import reserve_port
+from lasgd.system.tcp import reserve_port
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 

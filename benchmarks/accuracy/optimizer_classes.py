@@ -34,7 +34,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import Optimizer
 
-from lasgd.library.core.update_rule.optimizer_rules import RULES, Rule, class_name
+from lasgd.core.update_rule.outer_momentum import RULES, Rule, class_name
 from shared import char_lm
 from shared.development_clusters import Cluster
 from shared.development_runs import create_loops, train_loops

@@ -36,7 +36,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.library.algorithms import registry
+from lasgd.algorithms import registry
 from shared import paper_setups, paper_simulation, small_images, stored_runs
 from shared.coordinate_search import search_lr
 from shared.fast_cifar import FastCifar

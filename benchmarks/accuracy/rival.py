@@ -32,7 +32,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
-from lasgd.library.core.update_rule import outer_momentum
+from lasgd.core.update_rule import outer_momentum
 from shared import padded_ranks, stored_runs
 from shared.coordinate_search import Settings, search, search_lr
 from shared.development_runs import STEP_S, train_synchronously

@@ -24,7 +24,7 @@ import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.library.core.run_state import round_pace
+from lasgd.core.agreement import round_plan
 from shared import small_images, stored_runs
 from shared.development_clusters import CLUSTERS, MIXES
 from shared.development_runs import train_lasgd
@@ -37,7 +37,7 @@ MAX_MEAN_PERCENT = 1.0
 MAX_TASK_PERCENT = 2.0
 
 
-@mock.patch.object(round_pace, "CPU_SHARE", 1e-9)
+@mock.patch.object(round_plan, "CPU_SHARE", 1e-9)
 def repeat(name: str, earlier: Mapping[str, Any], images: Path) -> dict[str, float]:
     """Trains the run "task | cluster | seed" with the learning rate of its `earlier` record."""
     torch.set_num_threads(1)

@@ -101,7 +101,7 @@ def run_rank(steps: int, seeds: Sequence[int]) -> None:
     """Runs all trainings as one of two ranks. Rank 0 prints the records as one line of JSON."""
     import torch.distributed as dist
 
-    from lasgd.library.runtime.optimizer import drift_correction
+    from lasgd.runtime.optimizer import drift_correction
 
     dist.init_process_group("gloo")
     records = []

@@ -36,7 +36,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 import torch
 
 from emulated_runs import EmulatedRun
-from lasgd.library.core.collectives import codecs
+from lasgd.core.collectives import codecs
 from shared import stored_runs
 from shared.char_lm import CharTask
 from shared.paced_runs import MAX_STEP_RATIO, RANKS, Plan, link_bytes_per_s, measure, train_lasgd

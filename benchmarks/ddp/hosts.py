@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from lasgd.emulation.cluster.links import Link
+from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.network_namespaces import ShapedNetwork
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ddp.hosts import PROGRAMS, SECRET, behind_nat, lasgd_run
-from lasgd.emulation.cluster.links import Link
+from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.network_namespaces import ShapedNetwork
 from program_runs import Cluster, Machine
 

@@ -33,10 +33,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 import lasgd
 import simulated_device
-from lasgd.library.checkpoint.saving import CheckpointSaver
-from lasgd.library.checkpoint.storage import read_newest
-from lasgd.library.core.collectives import communication_controller
-from lasgd.library.runtime.membership import initial_sync
+from lasgd.core.collectives import controller
+from lasgd.runtime.membership import initial_sync
+from lasgd.storage.checkpoint.file_format import read_newest
+from lasgd.storage.checkpoint.saving import CheckpointSaver
 from mirror_transport import MirrorTransport
 from rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -147,7 +147,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         simulated_device.settings.capacity_bytes = script_bytes + int(0.6 * copy_bytes)
 
     if scenario.is_sparsest:
-        communication_controller.MIN_INDEX_BITS = communication_controller.MAX_INDEX_BITS
+        controller.MIN_INDEX_BITS = controller.MAX_INDEX_BITS
     config = lasgd.AveragingConfig(
         wire=scenario.wire,
         fragments=scenario.fragments,

@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
-from lasgd.library.core.replica.fragment_store import FragmentStore
+from lasgd.core.model.fragment_store import FragmentStore
 from rank_processes import fork_server, launch
 from shared.peak_memory import PeakMemory
 from shared.reporting import Bar, Report, load_note, make_parser, result_path, run_card

@@ -41,8 +41,8 @@ import lasgd
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.library.communication.rendezvous.torchrun import wait_transport
-from lasgd.library.runtime.averaging import Averaging
+from lasgd.communication.rendezvous.torchrun import wait_transport
+from lasgd.runtime.averaging import Averaging
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from shared.resnet50 import parameter_bytes, seeded_resnet50
 

@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from attach_options import attach_arguments
-from lasgd.library.communication.transport.gloo_transport import GlooTransport
+from lasgd.communication.transport.gloo import GlooTransport
 from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 from thread_ranks import run_ranks
 

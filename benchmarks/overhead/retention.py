@@ -33,7 +33,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.emulation.cluster.spec import parse_condition
-from lasgd.library.run_folder.records import RunRecord, read_run
+from lasgd.storage.run_folder.records import RunRecord, read_run
 from shared.reporting import Bar, Report, make_parser, result_path, retention_bars, run_card, spread
 from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
 

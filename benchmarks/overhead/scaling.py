@@ -40,8 +40,8 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from ddp.hosts import run_on_hosts
-from lasgd.emulation.cluster.links import Link
-from lasgd.library.core.run_state import round_pace
+from lasgd.core.agreement import round_plan
+from lasgd.emulation.cluster.spec import Link
 from shared.reporting import make_parser, run_card
 from shared.stored_runs import StoredRuns, add_options
 
@@ -150,7 +150,7 @@ def ddp(model: nn.Module, _: torch.optim.Optimizer) -> Iterator[nn.Module]:
     yield nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
 
 
-@mock.patch.object(round_pace, "WARM_UP_STEPS", 1)
+@mock.patch.object(round_plan, "WARM_UP_STEPS", 1)
 def run_rank(method: str, size: str) -> None:
     """Prints the cost of steps with the `method` and without it."""
     dist.init_process_group("gloo")

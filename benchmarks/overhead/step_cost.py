@@ -34,7 +34,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
-from lasgd.library.core.run_state import round_pace
+from lasgd.core.agreement import round_plan
 from lasgd.recipe.models import BUILT_IN
 from shared.char_lm import WIDTH, CharTransformer
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -102,7 +102,7 @@ def mean_step_s(
     return seconds / TIMED_STEPS
 
 
-@mock.patch.object(round_pace, "WARM_UP_STEPS", 1)
+@mock.patch.object(round_plan, "WARM_UP_STEPS", 1)
 def run_rank(pairs: int) -> None:
     """Measures all cases. Rank 0 prints each one's pairs of step times, without and with lasgd."""
     torch.set_num_threads(1)

@@ -30,24 +30,24 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
+from lasgd.communication.rendezvous.torchrun import wait_transport
+from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.emulation.slow_steps import SlowStepEmulator
-from lasgd.library.communication.rendezvous.torchrun import wait_transport
-from lasgd.library.core.tensors.flat_layout import FlatLayout
-from lasgd.library.recording.rank_reports import RankReport, build_record
-from lasgd.library.run_folder.model_file import save_model
-from lasgd.library.run_folder.records import (
+from lasgd.recipe import training
+from lasgd.recipe.data.batches import Batch
+from lasgd.recipe.evaluation import SkippedImages, evaluate_run, save_snapshot
+from lasgd.recipe.settings import TrainSettings
+from lasgd.recipe.training import budget, make_model, make_optimizer, open_dataset, rank_seed
+from lasgd.storage.recording.rank_reports import RankReport, build_record
+from lasgd.storage.run_folder.model_file import save_model
+from lasgd.storage.run_folder.records import (
     LinkEmulation,
     RankSummary,
     RunRecord,
     StalenessSummary,
     write_run,
 )
-from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
-from lasgd.recipe import local_step
-from lasgd.recipe.data.batches import Batch
-from lasgd.recipe.evaluation import SkippedImages, evaluate_run, save_snapshot
-from lasgd.recipe.settings import TrainSettings
-from lasgd.recipe.setup import budget, make_model, make_optimizer, open_dataset, rank_seed
+from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
 from training_batches import training_batches
 
 FINISH_TIMEOUT_S = 3600.0
@@ -173,7 +173,7 @@ class PeerRun:
         begin_s = time.monotonic()
         self._last_bucket_s = None
         self.padding.begin()
-        local_step.compute_gradients(model, *batch.on("cpu"), self.settings)
+        training.compute_gradients(model, *batch.on("cpu"), self.settings)
         passes_s = time.monotonic()
         waits_from_s = self._last_bucket_s
         if waits_from_s is not None:  # after its last bucket, DDP only waits for the network
@@ -189,7 +189,7 @@ class PeerRun:
 
         Assumes that all ranks take equally many steps.
         """
-        local_step.step_optimizer(optimizer, self.settings, self.progress)
+        training.step_optimizer(optimizer, self.settings, self.progress)
 
     @property
     def progress(self) -> float:

@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from lasgd.recipe import local_step
+from lasgd.recipe import training
 from peers.common import PeerRun
 
 
@@ -97,7 +97,7 @@ def train(run: PeerRun, options: Options) -> None:
     for batch in run.batches():
         run.gradient(run.model, batch)
         for group in optimizer.opt.param_groups:
-            group["lr"] = settings.lr * local_step.lr_factor(progress(), settings.warmup)
+            group["lr"] = settings.lr * training.lr_factor(progress(), settings.warmup)
         with run.waiting():
             optimizer.step()
         optimizer.zero_grad()

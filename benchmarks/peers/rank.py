@@ -10,8 +10,8 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-from lasgd.library.run_folder.records import read_json
 from lasgd.recipe.settings import TrainSettings
+from lasgd.storage.run_folder.records import read_json
 from peers import registry
 from peers.common import PeerRun
 

@@ -7,7 +7,7 @@ import importlib.metadata
 from dataclasses import dataclass
 from types import ModuleType
 
-from lasgd.library.common.errors import ConfigurationError, unknown_name_error
+from lasgd.common.errors import ConfigurationError, unknown_name_error
 
 
 @dataclass(frozen=True)

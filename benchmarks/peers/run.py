@@ -33,15 +33,18 @@ sys.path[:0] = [str(FOLDER.parent), str(SUPPORT)]
 
 from pydantic import ValidationError  # noqa: E402
 
-from lasgd.commands.settings_validation import check_data_and_model  # noqa: E402
 from lasgd.commands.unexpected_errors import report_unexpected_errors  # noqa: E402
+from lasgd.commands.validation import check_data_and_model  # noqa: E402
+from lasgd.common.errors import (  # noqa: E402
+    ConfigurationError,
+    LasgdError,
+)
+from lasgd.common.interrupts import raise_on_sigint  # noqa: E402
 from lasgd.emulation import network_namespaces  # noqa: E402
-from lasgd.library.common.errors import ConfigurationError, LasgdError  # noqa: E402
-from lasgd.library.common.signals import raise_on_sigint  # noqa: E402
-from lasgd.library.run_folder.lock import prepare_run_folder  # noqa: E402
-from lasgd.library.run_folder.records import read_run  # noqa: E402
 from lasgd.recipe.launch import launch  # noqa: E402
 from lasgd.recipe.settings import TrainSettings  # noqa: E402
+from lasgd.storage.run_folder.lock import prepare_run_folder  # noqa: E402
+from lasgd.storage.run_folder.records import read_run  # noqa: E402
 from peers import registry  # noqa: E402
 
 RANKS = 4
@@ -162,7 +165,7 @@ def train(
     os.environ["PYTHONPATH"] = os.pathsep.join(path for path in paths if path)
     command = (
         "-m",
-        "lasgd.launcher.processes.rank_process",
+        "lasgd.launcher.processes.rank_main",
         "peers.rank",
         name,
         json.dumps(options),

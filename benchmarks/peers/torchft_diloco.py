@@ -13,7 +13,7 @@ from itertools import islice
 import torch
 from torch import nn
 
-from lasgd.library.common.errors import ConfigurationError
+from lasgd.common.errors import ConfigurationError
 from peers.common import PeerRun, steps_for
 from peers.torchft_manager import start_manager, time_step_hook
 

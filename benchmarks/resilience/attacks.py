@@ -36,9 +36,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from emulated_runs import LighthouseRun
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.run_folder.records import read_run
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_client import StoreClient
+from lasgd.storage.run_folder.records import read_run
 from port_attacks import ATTEMPTS, Address, flood, raw_attack
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 from sleeping_ranks import Workload, sleeping_ranks

@@ -25,9 +25,9 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.communication.rendezvous.membership_service import MembershipService
 from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 
 STEP_S = 0.1
@@ -195,7 +195,7 @@ def measure_join(parameters: int) -> dict[str, float]:
 
 def main() -> int:
     arguments = make_parser("members", __doc__).parse_args()
-    processes.set_forkserver_preload(["torch", "torch._dynamo", "lasgd.library.api"])
+    processes.set_forkserver_preload(["torch", "torch._dynamo", "lasgd.api.attach"])
     repeats = 1 if arguments.quick else 3
     results = [measure_events() for _ in range(repeats)]
     large = [measure_join(SMALL if arguments.quick else LARGE) for _ in range(repeats)]

@@ -9,15 +9,15 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from lasgd.library.core.weighting.speed_weighting import SpeedWeighting
+from lasgd.core.status.weighting import SpeedWeighting
 
-CORE = "lasgd.library.core."
+CORE = "lasgd.core."
 BOOST = CORE + "update_rule.boost_preconditioner"
 CONTROLLER = CORE + "collectives.communication_controller"
 FORMAT = CORE + "run_state.round_format"
 MOMENTUM = CORE + "update_rule.outer_momentum"
 SPEEDS = CORE + "weighting.speed_weighting"
-OVERRIDE = "lasgd.library.runtime.optimizer.hyperparameters"
+OVERRIDE = "lasgd.runtime.optimizer.hyperparameters"
 
 UNEQUAL = "1, 1/4, 1/4, 1/4"
 VERY_UNEQUAL = "1, 1/10, 1/10, 1/10"
@@ -99,7 +99,7 @@ MECHANISMS = {
         ["factorization-adagrad | 4 ranks", "perceptron-rmsprop | 4 ranks"],
     ),
     "at least four fragments": Mechanism(
-        {"lasgd.library.algorithms.registry.MIN_FRAGMENTS": 1},
+        {"lasgd.algorithms.registry.MIN_FRAGMENTS": 1},
         ["transformer | 4 ranks", "convnet | 4 ranks"],
     ),
     # The boost

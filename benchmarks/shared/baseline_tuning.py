@@ -17,8 +17,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from lasgd.library.algorithms.sparseloco import TopKCodec
-from lasgd.library.communication.transport.cost import ring_bytes_sent
+from lasgd.algorithms.baselines.sparseloco import TopKCodec
+from lasgd.communication.transport.cost import ring_bytes_sent
 from peers.torchft_diloco import split_model
 from shared import paced_baselines
 from shared.char_lm import CharTask
@@ -148,7 +148,7 @@ def _flat(module: nn.Module) -> torch.Tensor:
 
 
 def simulate_sparseloco(task: CharTask, settings: Settings, seed: int) -> nn.Module:
-    """Computes what algorithms/sparseloco.py does."""
+    """Computes what baselines/sparseloco.py does."""
     models = [task.model(seed) for _ in range(RANKS)]
     theta = _flat(models[0])
     errors, codec = torch.zeros(RANKS, len(theta)), TopKCodec(len(theta), 0, settings["top_k"])

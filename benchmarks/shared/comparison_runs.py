@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from lasgd.lab.compare.plan import first_crossing
 from lasgd.lab.compare.report import TARGET_FRACTION
-from lasgd.lab.compare.results import first_crossing
 
 REFERENCE = "sync_sgd"
 DDP = "peer:torch_ddp"

@@ -15,11 +15,10 @@ from functools import partial
 import torch
 from torch import nn
 
+from lasgd.algorithms import registry
+from lasgd.core.update_rule.outer_momentum import default_outer_settings, groups_with_rules
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
-from lasgd.library.algorithms import registry
-from lasgd.library.core.update_rule.optimizer_rules import groups_with_rules
-from lasgd.library.core.update_rule.outer_momentum import default_outer_settings
 from shared.development_clusters import Cluster
 from shared.development_tasks import Task, lr_factor
 from shared.virtual_training import TrainingLoop, train_simulated

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.library.core.update_rule.optimizer_rules import RULES, Rule, class_name
+from lasgd.core.update_rule.outer_momentum import RULES, Rule, class_name
 
 # PyTorch has Muon from 2.9 on. Before that, this module can be imported, but not used.
 _Muon: Any = getattr(torch.optim, "Muon", torch.optim.Optimizer)

@@ -108,7 +108,7 @@ def train_diloco(rank: PacedRank) -> None:
     """Trains with torchft's Streaming DiLoCo, which synchronizes the next fragment every `period`
     steps.
     """
-    from lasgd.library.communication.rendezvous.torchrun import wait_transport
+    from lasgd.communication.rendezvous.torchrun import wait_transport
     from peers.torchft_diloco import split_model
     from peers.torchft_manager import start_manager
 

@@ -26,8 +26,8 @@ from torch import nn
 
 import lasgd
 from emulated_runs import EmulatedRun, emulated_run
+from lasgd.communication.transport.cost import ring_bytes_sent
 from lasgd.emulation.cluster.network_model import payload_fraction
-from lasgd.library.communication.transport.cost import ring_bytes_sent
 from rank_processes import TIMEOUT_S, fork_server
 from shared.char_lm import CharTask
 

@@ -19,8 +19,8 @@ import torch
 
 import lasgd
 from emulated_runs import emulated_run
+from lasgd.communication.transport.cost import ring_bytes_sent
 from lasgd.emulation.cluster.network_model import payload_fraction
-from lasgd.library.communication.transport.cost import ring_bytes_sent
 from rank_processes import TIMEOUT_S, fork_server
 from shared.coordinate_search import Settings
 from shared.development_clusters import Cluster

@@ -14,22 +14,21 @@ from functools import partial
 import torch
 from torch import nn
 
+from lasgd.algorithms import registry
+from lasgd.algorithms.lasgd import AlgorithmSettings
+from lasgd.algorithms.registry import Algorithm
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.collectives.codecs import WIRE_FORMATS
+from lasgd.core.collectives.requests import Requests
+from lasgd.core.model.replica import Replica
+from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.core.update_rule.outer_momentum import DEFAULT_BOOST, MIN_FRAGMENTS
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import FLOW_WEIGHT_SIGMA
-from lasgd.lab.simulator.cpu_cost import MEASURED_CPU_COST, CpuCost
-from lasgd.lab.simulator.ddp_buckets import DDPOverlapModel
+from lasgd.lab.simulator.costs import MEASURED_CPU_COST, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
-from lasgd.library.algorithms import registry
-from lasgd.library.algorithms.lasgd import AlgorithmSettings
-from lasgd.library.algorithms.registry import Algorithm
-from lasgd.library.core.collectives.algorithm_requests import Requests
-from lasgd.library.core.collectives.codecs import WIRE_FORMATS
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.run_state import SharedRunState
-from lasgd.library.core.tensors.flat_layout import FlatLayout
-from lasgd.library.core.update_rule.outer_momentum import DEFAULT_BOOST, MIN_FRAGMENTS
-from lasgd.library.runtime.engine.rounds import MAX_INTERPRETER_S
+from lasgd.runtime.engine.rounds import MAX_INTERPRETER_S
 from shared.fast_cifar import FastCifar, lr_factor, make_optimizer
 from shared.paper_setups import JITTER, RESNET50_BYTES, SLOWDOWN, STEP_S, Setup
 from shared.patch_network import PatchCifar

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Mapping
 from statistics import fmean
 
-from lasgd.lab.compare.results import first_crossing
+from lasgd.lab.compare.plan import first_crossing
 from shared import converged_results, paper_report, paper_setups, rival_results
 from shared.markdown import name_seeds, paragraph, table
 from shared.paper_report import PaperResults

@@ -7,12 +7,16 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
-from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.run_state import EndReason
-from lasgd.library.core.status.rank_counters import RankCounters
-from lasgd.recipe.local_step import lr_factor
+from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.rank_counters import RankCounters
+from lasgd.lab.simulator.simulation import (
+    SimulationConfig,
+    adapt_optimizers,
+    build_cluster,
+    optimizer_hooks,
+)
+from lasgd.recipe.training import lr_factor
 
 WARMUP = 0.05
 """The fraction of the run used for learning rate warm-up, before the cosine decay."""

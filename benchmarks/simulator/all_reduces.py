@@ -55,8 +55,8 @@ def rank_main(sizes: Sequence[int], repeats: int, pause_s: float) -> list[Times]
     """Runs the all-reduces on this rank and returns their times, by size."""
     import torch
 
-    from lasgd.library.communication.rendezvous.torchrun import wait_transport
-    from lasgd.library.core.status.status_header import RankStatusField
+    from lasgd.communication.rendezvous.torchrun import wait_transport
+    from lasgd.core.status.header import RankStatusField
 
     group = wait_transport(timeout_s=60.0)
     header = torch.zeros(group.world_size, len(RankStatusField), dtype=torch.float64)

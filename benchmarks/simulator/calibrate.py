@@ -42,12 +42,12 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 
+from lasgd.algorithms import registry
+from lasgd.core.status.header import RankStatusField
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
-from lasgd.library.algorithms import registry
-from lasgd.library.core.status.status_header import RankStatusField
-from lasgd.library.run_folder.records import RunRecord, read_lines, read_run
+from lasgd.storage.run_folder.records import RunRecord, read_lines, read_run
 from shared.reporting import Bar, Report, make_parser, result_path, run_card, spread
 from shared.timed_runs import MAX_PADDING_OVERRUN, make_images
 from simulator import all_reduces, messages

@@ -24,8 +24,8 @@ def run_script(
     Raises ConfigurationError if network namespaces are unavailable, and RuntimeError if a rank
     fails.
     """
+    from lasgd.communication.network.secret import Secret
     from lasgd.emulation.network_namespaces import ShapedNetwork
-    from lasgd.library.communication.network.secret import Secret
 
     secret = Secret.generate()
 

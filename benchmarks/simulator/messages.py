@@ -46,7 +46,7 @@ def rank_main(
     """
     import torch
 
-    from lasgd.library.communication.rendezvous.torchrun import wait_transport
+    from lasgd.communication.rendezvous.torchrun import wait_transport
 
     group = wait_transport(timeout_s=60.0)
     p2p, vector = group.wait_p2p(60.0), torch.ones(n_bytes // 4)

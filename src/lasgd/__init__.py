@@ -2,13 +2,21 @@
 
 Each package imports only from those above it:
 
-    library     `attach`: the algorithms, their communication, checkpoints and records
-    ddp         the replacement for DistributedDataParallel, on the runtime of `attach`
-    launcher    `lasgd run`: invitations, processes, SSH, and Ray Train
-    emulation   slow links, stragglers and faults, for real and simulated runs
-    recipe      `lasgd train`: image classification
-    lab         the simulator, comparisons of algorithms, and their reports
-    commands    the command line
+    system          what differs between Linux, macOS and Windows
+    common          errors, devices, and the validation of messages from peers
+    core            the state and arithmetic of averaging, without I/O
+    algorithms      LASGD and its baselines, as coroutines
+    communication   the network, transports, rendezvous, and the process group of `lasgd run`
+    config          the advanced options of `attach`
+    runtime         the threads and hooks that run an algorithm on a real rank
+    storage         checkpoints, records and the run folder
+    api             `attach` and `connect`
+    ddp             the replacement for DistributedDataParallel
+    launcher        `lasgd run`: invitations, processes, SSH, and Ray Train
+    emulation       slow links and stragglers, for real and simulated runs
+    recipe          `lasgd train`: image classification
+    lab             the simulator, and comparisons of algorithms
+    commands        the command line
 """
 
 from __future__ import annotations
@@ -20,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 if sys.version_info < (3, 11):  # noqa: UP036  pip does not check a folder on PYTHONPATH
     raise ImportError(f"lasgd needs Python 3.11 or later, but {sys.executable} is older")
 
-from lasgd.library.common.errors import (
+from lasgd.common.errors import (
     ConfigurationError,
     DataError,
     DivergenceError,
@@ -28,19 +36,19 @@ from lasgd.library.common.errors import (
     LasgdError,
     PeerError,
 )
-from lasgd.library.common.extras import require, require_torch
-from lasgd.library.common.version import __version__
+from lasgd.common.extras import require, require_torch
+from lasgd.common.version import __version__
 
 if TYPE_CHECKING:
+    from lasgd.api.attach import attach, connect
+    from lasgd.common.devices import select_device
+    from lasgd.communication.rendezvous.group import RankGroup
+    from lasgd.config import AveragingConfig
     from lasgd.ddp.wrapper import DistributedDataParallel
-    from lasgd.library.api import attach, connect
-    from lasgd.library.common.devices import select_device
-    from lasgd.library.communication.rendezvous.group import RankGroup
-    from lasgd.library.config.averaging_config import AveragingConfig
-    from lasgd.library.recording.recorder import Recorder
-    from lasgd.library.runtime.averaging import Averaging
-    from lasgd.library.runtime.data.sampler import ElasticSampler
     from lasgd.recipe.classifier import load_classifier
+    from lasgd.runtime.averaging import Averaging
+    from lasgd.runtime.data.sampler import ElasticSampler
+    from lasgd.storage.recording.recorder import Recorder
 
 __all__ = [
     "Averaging",
@@ -63,16 +71,16 @@ __all__ = [
 ]
 
 _LAZY_MODULES = {
-    "Averaging": "library.runtime.averaging",
-    "AveragingConfig": "library.config.averaging_config",
+    "Averaging": "runtime.averaging",
+    "AveragingConfig": "config",
     "DistributedDataParallel": "ddp.wrapper",
-    "ElasticSampler": "library.runtime.data.sampler",
-    "RankGroup": "library.communication.rendezvous.group",
-    "Recorder": "library.recording.recorder",
-    "attach": "library.api",
-    "connect": "library.api",
+    "ElasticSampler": "runtime.data.sampler",
+    "RankGroup": "communication.rendezvous.group",
+    "Recorder": "storage.recording.recorder",
+    "attach": "api.attach",
+    "connect": "api.attach",
     "load_classifier": "recipe.classifier",
-    "select_device": "library.common.devices",
+    "select_device": "common.devices",
 }
 
 

@@ -11,9 +11,9 @@ if __name__ == "__main__" and sys.path[0] == os.getcwd():
 import re
 import signal
 
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.common.extras import require
-from lasgd.library.system import host, signals, terminal
+from lasgd.common.errors import ConfigurationError
+from lasgd.common.extras import require
+from lasgd.system import host, signals, terminal
 
 
 def main() -> int:

@@ -19,12 +19,12 @@ import lasgd.commands.train
 import lasgd.recipe
 import lasgd.recipe.data.dataset
 import lasgd.recipe.launch
+from lasgd.algorithms import registry
 from lasgd.commands.app import main
-from lasgd.library.algorithms import registry
-from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.run_folder.records import RunRecord, write_run
+from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.recipe.launch import TRAIN
 from lasgd.recipe.settings import TrainSettings
+from lasgd.storage.run_folder.records import RunRecord, write_run
 
 
 class Launched:
@@ -71,7 +71,7 @@ def refused(capsys, *options: str) -> str:
 
 def test_trackers_are_checked_before_any_rank_starts(launched, capsys, monkeypatch):
     # as if they were installed
-    monkeypatch.setattr("lasgd.library.common.extras.find_spec", lambda package: object())
+    monkeypatch.setattr("lasgd.common.extras.find_spec", lambda package: object())
     assert main(["train", "--trackers", "tensorboard, wandb"]) == 0
     assert launched.trackers == ("tensorboard", "wandb")
     assert "tracker 'wandbb' is not known" in refused(capsys, "--trackers", "wandbb")
@@ -456,7 +456,7 @@ def test_ctrl_c_ends_the_command_at_once_but_raises_where_cleanup_is_needed(
         return lasgd.recipe.data.dataset.open_data("digits")
 
     monkeypatch.setattr(lasgd.commands.train, "check_settings", noting)
-    monkeypatch.setattr("lasgd.recipe.setup.open_data", open_data)
+    monkeypatch.setattr("lasgd.recipe.training.open_data", open_data)
     (tmp_path / "images.tar").touch()
     assert main(["train", "--data", "images.tar"]) == 0
     assert seen == {"check": signal.SIG_DFL, "open_data": signal.default_int_handler}

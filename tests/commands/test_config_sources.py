@@ -6,14 +6,14 @@ import json
 
 import pytest
 
-from lasgd.commands.config import (
+from lasgd.commands.options import (
     check_keys,
     combine_settings,
     read_resumed_settings,
     validate_settings,
 )
+from lasgd.common.errors import ConfigurationError
 from lasgd.emulation.cluster.spec import parse_condition
-from lasgd.library.common.errors import ConfigurationError
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from lasgd.commands import doctor
 from lasgd.commands.app import main
-from lasgd.commands.diagnostics.host_checks import DiagnosticResult, failure
+from lasgd.commands.host_checks import DiagnosticResult, failure
 
 
 def test_the_exit_code_is_1_only_if_something_is_wrong(monkeypatch, capsys):

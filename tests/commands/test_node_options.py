@@ -2,8 +2,8 @@
 
 import pytest
 
-from lasgd.commands.multi_gpu_options import collapse_nodes, reject_nodes, resolve_nodes
-from lasgd.library.common.errors import ConfigurationError
+from lasgd.commands.validation import collapse_nodes, reject_nodes, resolve_nodes
+from lasgd.common.errors import ConfigurationError
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 import lasgd
+from lasgd.core.status.health import PersistenceTest
 from lasgd.ddp import optimizers, timing
 from lasgd.ddp.handshake import AllReduceCost
-from lasgd.ddp.warm_up import WarmUp
-from lasgd.library.core.status.persistence import PersistenceTest
+from lasgd.ddp.optimizers import WarmUp
 
 
 def test_a_missing_process_group_is_explained():

@@ -13,9 +13,9 @@ from documents import DOCUMENTS, ROOT, blocks, text_of
 from lasgd.commands.app import app
 from lasgd.commands.compare import ComparisonOptions, build_plan
 from lasgd.commands.run import build_parser
-from lasgd.commands.settings_validation import check_settings, check_simulation
-from lasgd.library.common.errors import LasgdError
-from lasgd.library.common.extras import EXTRAS
+from lasgd.commands.validation import check_settings, check_simulation
+from lasgd.common.errors import LasgdError
+from lasgd.common.extras import EXTRAS
 from lasgd.recipe.settings import TrainSettings
 from training_runs import Command, running
 

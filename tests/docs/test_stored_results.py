@@ -8,7 +8,7 @@ import pytest
 
 import figures
 import render
-from lasgd.lab.simulator.cpu_cost import MEASURED_CPU_COST, PLAIN
+from lasgd.lab.simulator.costs import MEASURED_CPU_COST, PLAIN
 from shared.drawing import IMAGES, data_fingerprint
 from shared.reporting import FOLDER, read_results
 

@@ -3,11 +3,11 @@ import math
 import pytest
 import torch
 
-from lasgd.emulation.cluster.links import Link
+from lasgd.common.errors import PeerError
+from lasgd.communication.transport.base import Transport
+from lasgd.communication.transport.cost import broadcast_s, ring_all_reduce_s
+from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
-from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.transport.base import Transport
-from lasgd.library.communication.transport.cost import broadcast_s, ring_all_reduce_s
 from virtual_clock import VirtualClock
 
 TIMEOUT_S = 60.0

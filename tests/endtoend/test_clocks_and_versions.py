@@ -6,8 +6,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from lasgd.library.common.protocol import PROTOCOL_VERSION
-from lasgd.library.run_folder.status import read_status
+from lasgd.common.protocol import PROTOCOL_VERSION
+from lasgd.storage.run_folder.progress import read_status
 from training_runs import Command, finished, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from lasgd.library.checkpoint.storage import read_newest
+from lasgd.storage.checkpoint.file_format import read_newest
 from run_states import read_progress
 from training_runs import Command, finished, running, wait_until
 

@@ -13,7 +13,7 @@ import pytest
 from PIL import Image
 
 from lasgd.emulation import network_namespaces
-from lasgd.library.run_folder.records import read_lines, read_run
+from lasgd.storage.run_folder.records import read_lines, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
 

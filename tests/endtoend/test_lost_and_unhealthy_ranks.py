@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from lasgd.library.run_folder.records import has_checkpoint, read_run
+from lasgd.storage.run_folder.records import has_checkpoint, read_run
 from training_runs import (
     Command,
     Ranks,
@@ -134,7 +134,7 @@ import time
 import torch
 from torch import nn
 
-from lasgd.library.core.status.replica_health import DivergenceDetector
+from lasgd.core.status.health import DivergenceDetector
 
 examined = []  # one entry for each drift of this rank that was examined
 

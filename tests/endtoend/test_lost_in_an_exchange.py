@@ -14,12 +14,12 @@ import pytest
 import torch
 
 import lasgd
-from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.runtime.engine import averager, rounds
+from lasgd.common.errors import PeerError
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.runtime.engine import averager, rounds
 from warm_python import server
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 import lasgd
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.run_folder.records import read_run
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.storage.run_folder.records import read_run
 from ports import free_port
 from run_states import read_progress
 from training_runs import wait_until

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.library.algorithms import registry
-from lasgd.library.run_folder.records import RunRecord, read_lines, read_run
+from lasgd.algorithms import registry
+from lasgd.storage.run_folder.records import RunRecord, read_lines, read_run
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 

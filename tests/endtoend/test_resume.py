@@ -12,8 +12,8 @@ from itertools import chain
 import pytest
 import torch
 
-from lasgd.library.checkpoint.storage import read_newest
-from lasgd.library.run_folder.records import read_lines, read_run
+from lasgd.storage.checkpoint.file_format import read_newest
+from lasgd.storage.run_folder.records import read_lines, read_run
 from training_runs import (
     Command,
     Ranks,
@@ -176,16 +176,16 @@ def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
 
 def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
     """In a rank: later checkpoints do not fit."""
-    from lasgd.library.checkpoint import storage
+    from lasgd.storage.checkpoint import file_format
 
-    save_tensors = storage.save_tensors
+    save_tensors = file_format.save_tensors
 
     def until_full(path, *contents) -> None:
         if len(list(path.parent.iterdir())) >= 2:
             raise OSError(errno.ENOSPC, "No space left on device")
         save_tensors(path, *contents)
 
-    storage.save_tensors = until_full
+    file_format.save_tensors = until_full
 
 
 def test_a_full_disk_costs_the_newer_checkpoints_and_neither_the_older_ones_nor_the_run(tmp_path):

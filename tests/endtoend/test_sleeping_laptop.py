@@ -40,7 +40,7 @@ print("weights:", model.weight.tolist(), "of", averaging.world_size)
 LAUNCHER = """
 import mmap, struct, sys, time
 from lasgd.__main__ import main
-from lasgd.library.communication.network import authentication, messenger
+from lasgd.communication.network import authentication, messenger
 
 with open("clock", "rb") as file:
     offset = mmap.mmap(file.fileno(), 8, access=mmap.ACCESS_READ)

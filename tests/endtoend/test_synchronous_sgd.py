@@ -12,9 +12,9 @@ import time
 
 import pytest
 
-from lasgd.library.communication.transport.cost import ring_all_reduce_s, ring_bytes_sent
-from lasgd.library.core.status.status_header import HEADER_COLUMNS
-from lasgd.library.run_folder.records import read_run
+from lasgd.communication.transport.cost import ring_all_reduce_s, ring_bytes_sent
+from lasgd.core.status.header import HEADER_COLUMNS
+from lasgd.storage.run_folder.records import read_run
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 

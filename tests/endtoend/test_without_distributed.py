@@ -47,7 +47,7 @@ with pytest.raises(lasgd.ConfigurationError, match="--elastic` instead of torchr
     train(64)
 
 from lasgd.commands.app import main
-from lasgd.commands.diagnostics.device_checks import check_devices
+from lasgd.commands.device_checks import check_devices
 
 assert main(["doctor", "--skip-devices"]) in (0, 1)
 assert [result.remedy for result in check_devices()] == [""]

@@ -10,7 +10,7 @@ import resource
 import sys
 from unittest import mock
 
-from lasgd.library.system import host
+from lasgd.system import host
 
 with mock.patch.object(sys, "platform", "darwin"):
     importlib.reload(host)

@@ -19,9 +19,9 @@ from PIL import ExifTags, Image
 
 import lasgd
 from lasgd.commands.app import main
-from lasgd.library.run_folder.records import read_run
-from lasgd.library.system import host
 from lasgd.recipe.data.dataset import open_data
+from lasgd.storage.run_folder.records import read_run
+from lasgd.system import host
 
 
 @pytest.fixture(scope="module")

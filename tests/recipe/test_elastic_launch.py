@@ -9,9 +9,9 @@ import signal
 
 import pytest
 
-from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.run_folder.records import read_run
+from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.recipe.launch import DEPARTED_MESSAGE
+from lasgd.storage.run_folder.records import read_run
 
 pytestmark = pytest.mark.processes
 

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from fake_ranks import FAKE
+from lasgd.common.errors import DataError, LasgdError, PeerError
 from lasgd.emulation import network_namespaces
 from lasgd.launcher.processes.supervisor import ProcessSupervisor
-from lasgd.library.common.errors import DataError, LasgdError, PeerError
-from lasgd.library.run_folder.records import read_run
-from lasgd.library.system.cpu_cores import usable_cores
 from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
+from lasgd.storage.run_folder.records import read_run
+from lasgd.system.host import usable_cores
 from portable_processes import KILLED
 from training_runs import Command, running
 
@@ -281,7 +281,7 @@ def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_th
 
 RENDEZVOUS = """
 import os, torch, torch.distributed as dist
-from lasgd.library.communication.rendezvous.torchrun import wait_transport
+from lasgd.communication.rendezvous.torchrun import wait_transport
 group = wait_transport(50.0)
 x = torch.ones(1) * (1 + group.rank)
 group.wait_all_reduce(torch.zeros(1), x, 50.0)
@@ -306,7 +306,7 @@ import sys
 from pathlib import Path
 from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
-command = ("-m", "lasgd.launcher.processes.rank_process", "rendezvous_rank")
+command = ("-m", "lasgd.launcher.processes.rank_main", "rendezvous_rank")
 sys.exit(launch(TrainSettings(ranks=2, condition=sys.argv[1]), Path("out"), command=command))
 """
 

@@ -9,10 +9,10 @@ import torch
 from pictures import make_dataset
 
 import lasgd
-from lasgd.library.run_folder.lock import prepare_run_folder
-from lasgd.library.run_folder.records import read_lines, read_run
-from lasgd.recipe import evaluation, local_step, rank
+from lasgd.recipe import evaluation, rank, training
 from lasgd.recipe.settings import TrainSettings
+from lasgd.storage.run_folder.lock import prepare_run_folder
+from lasgd.storage.run_folder.records import read_lines, read_run
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
@@ -61,7 +61,7 @@ def test_a_point_of_the_learning_curve_evaluates_the_mean_of_all_saved_replicas(
 def test_a_run_resumes_only_with_the_same_images(tmp_path, monkeypatch):
     images = make_dataset(tmp_path / "images")
     options = {"data": str(images), "image_size": 16, "algorithm": "local_sgd"}
-    step = local_step.step_optimizer
+    step = training.step_optimizer
 
     def step_and_stop(optimizer, settings, progress):
         step(optimizer, settings, progress)
@@ -72,7 +72,7 @@ def test_a_run_resumes_only_with_the_same_images(tmp_path, monkeypatch):
     train = rank.train
     with monkeypatch.context() as patch:
         patch.setattr(rank, "train", lambda *args: attached.append(args[1]) or train(*args))
-        patch.setattr(local_step, "step_optimizer", step_and_stop)
+        patch.setattr(training, "step_optimizer", step_and_stop)
         assert run(tmp_path / "run", **options) == 130
 
     extra = shutil.copy(images / "val" / "red" / "100.jpg", images / "val" / "red" / "new.jpg")

@@ -6,14 +6,13 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.commands import config
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.recipe import local_step
+from lasgd.commands import options as config
+from lasgd.common.errors import ConfigurationError
+from lasgd.recipe import training
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.models import build_model
-from lasgd.recipe.presets import IMAGENET, resolve_preset
-from lasgd.recipe.settings import TrainSettings
-from lasgd.recipe.setup import make_model, make_optimizer
+from lasgd.recipe.settings import IMAGENET, TrainSettings, resolve_preset
+from lasgd.recipe.training import make_model, make_optimizer
 
 DIGITS = open_data("digits")
 IMAGES = torch.randn(8, 1, 8, 8, generator=torch.Generator().manual_seed(0))
@@ -23,7 +22,7 @@ LABELS = torch.arange(8)
 def gradient(**settings) -> tuple[float, nn.Module]:
     chosen = TrainSettings(model="cnn4", **settings)
     model = make_model(chosen, DIGITS)
-    return float(local_step.compute_gradients(model, IMAGES, LABELS, chosen)), model
+    return float(training.compute_gradients(model, IMAGES, LABELS, chosen)), model
 
 
 def test_smoothed_labels_spread_a_part_of_the_loss_over_all_classes():
@@ -85,7 +84,7 @@ def test_the_learning_rate_of_the_preset_grows_with_the_samples_of_one_step():
 
 
 def test_the_preset_starts_no_more_processes_than_there_are_cores(monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.presets.usable_cores", lambda: 16)
+    monkeypatch.setattr("lasgd.recipe.settings.usable_cores", lambda: 16)
     workers = [
         resolve_preset("imagenet", {"data": "x", "ranks": ranks}, {})["workers"]
         for ranks in (1, 4, 32)

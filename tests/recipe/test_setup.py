@@ -6,7 +6,7 @@ from PIL import Image
 
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.settings import TrainSettings
-from lasgd.recipe.setup import budget, open_dataset
+from lasgd.recipe.training import budget, open_dataset
 
 DIGITS = open_data("digits")
 

@@ -22,7 +22,7 @@ from torch.nn.functional import cross_entropy, softplus
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.ddp.handshake import AllReduceCost, Handshake
-from lasgd.library.runtime.membership.broadcast import digest
+from lasgd.runtime.membership.broadcast import digest
 
 RANK = int(os.environ["RANK"])
 STEP_S = float(os.environ.get("STEP_S", 0.01))
@@ -199,7 +199,7 @@ def frozen_base():
     module = mlp(width=2000)
     module[:-1].requires_grad_(False)
     Training(module, steps=12).run()
-    cluster = next(iter(sys.modules["lasgd.ddp.registration"]._coordinators.values())).cluster
+    cluster = next(iter(sys.modules["lasgd.ddp.wrapper"]._coordinators.values())).cluster
     return {"bytes": cluster._group.bytes_sent}
 
 

@@ -20,17 +20,17 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Self
 
+from lasgd.common.errors import ConfigurationError
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.communication.rendezvous.membership_service import MembershipService
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.emulation.network_namespaces import (
     ShapedNetwork,
     namespaces_unavailable_reason,
     token_bucket_bytes,
 )
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.system.ports import reserve_port
+from lasgd.system.tcp import reserve_port
 from rank_processes import RankProcesses, fork_server
 
 NOBODY = 65534

@@ -13,8 +13,7 @@ from torch import nn
 
 import lasgd
 from attach_options import attach_arguments
-from lasgd.library.checkpoint.encoding import encode_state
-from lasgd.library.checkpoint.storage import Contents, write_checkpoint
+from lasgd.storage.checkpoint.file_format import Contents, encode_state, write_checkpoint
 from scripted_network import ScriptedNetwork
 from simulated_device import act_as_training_thread, current_device
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import torch
 
-from lasgd.lab.simulator.cluster import SimulatedCluster
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.rank_counters import RankCounters
+from lasgd.lab.simulator.driver import SimulatedCluster
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.status.rank_counters import RankCounters
 from scripted_driver import Point
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from lasgd.library.system.process_groups import ProcessGroup
+from lasgd.system.process_trees import ProcessGroup
 
 TIMEOUT_S = 240.0
 LIKE_MACOS = {"PYTHONPATH": str(Path(__file__).parents[1] / "like_macos")}
@@ -72,7 +72,7 @@ def python(code: str, folder: Path, **environment: str) -> contextlib.AbstractCo
 
 def kill_as_the_task_manager_does(pid: int) -> None:
     if sys.platform == "win32":
-        from lasgd.library.system.win32 import terminate_process
+        from lasgd.system.win32 import terminate_process
 
         terminate_process(pid, exit_code=1)
     else:

@@ -17,15 +17,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from lasgd.algorithms import registry
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.model.hooks import ReplicaHooks
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.rank_counters import RankCounters
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
+from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
-from lasgd.library.algorithms import registry
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.replica.replica_hooks import ReplicaHooks
-from lasgd.library.core.run_state.run_state import SharedRunState
-from lasgd.library.core.status.rank_counters import RankCounters
 from scripted_driver import Point
 
 Rate = float | Callable[[float], float]

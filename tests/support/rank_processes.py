@@ -9,10 +9,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.system.ports import reserve_port
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.system.tcp import reserve_port
 
 TIMEOUT_S = 1800.0
 
@@ -21,7 +21,7 @@ def fork_server() -> Any:
     """Returns a multiprocessing context whose processes need not import torch again."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(
-        ["torch._dynamo", "lasgd.library.api", "lasgd.library.recording.recorder"]
+        ["torch._dynamo", "lasgd.api.attach", "lasgd.storage.recording.recorder"]
     )
     return context
 

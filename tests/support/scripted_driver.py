@@ -14,8 +14,9 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, nn
 
-from lasgd.library.algorithms import registry
-from lasgd.library.core.collectives.algorithm_requests import (
+from lasgd.algorithms import registry
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.collectives.requests import (
     AllReduceMean,
     AllReduceResult,
     ComputeGradient,
@@ -25,11 +26,10 @@ from lasgd.library.core.collectives.algorithm_requests import (
     WaitLastStep,
     WaitNextRound,
 )
-from lasgd.library.core.replica.fragment_state import ResidualState
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.run_state import SharedRunState
-from lasgd.library.core.status.rank_counters import RankCounters
-from lasgd.library.core.status.status_header import RankStatusField, full_row, own_header
+from lasgd.core.model.fragment_state import ResidualState
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.header import RankStatusField, full_row, own_header
+from lasgd.core.status.rank_counters import RankCounters
 
 
 class Ranks:

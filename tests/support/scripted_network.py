@@ -18,9 +18,9 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.communication.transport.base import P2PMessage, Rows, check_row
-from lasgd.library.communication.transport.cost import ring_bytes_sent, total_bytes
+from lasgd.common.errors import ConfigurationError, PeerError
+from lasgd.communication.transport.base import P2PMessage, Rows, check_row
+from lasgd.communication.transport.cost import ring_bytes_sent, total_bytes
 
 
 class ScriptedNetwork:

@@ -7,7 +7,7 @@ from collections.abc import Generator
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from lasgd.lab.simulator.batches import ShardBatches
+from lasgd.lab.simulator.recipe_run import ShardBatches
 from lasgd.recipe.data.batches import Batch
 from lasgd.recipe.data.dataset import ImageSplits
 

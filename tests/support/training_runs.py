@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.library.run_folder.file_utils import find_checkpoints
-from lasgd.library.run_folder.records import RunRecord, read_run
+from lasgd.storage.run_folder.file_utils import find_checkpoints
+from lasgd.storage.run_folder.records import RunRecord, read_run
 from ports import free_port
 from warm_python import Python
 

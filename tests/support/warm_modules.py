@@ -9,7 +9,7 @@ NAMES = [
     "lasgd.commands.app",
     "lasgd.recipe.rank",
     "lasgd.recipe.launch",
-    "lasgd.library.communication.network.authentication",
+    "lasgd.communication.network.authentication",
     "torch._dynamo",
     "torch.profiler._cupti_monitor",
     "kornia.augmentation",

@@ -2,13 +2,13 @@
 
 Start with `app`, which dispatches to the subcommands and turns errors into exit codes.
 
-    run                                         runs any PyTorch program on several machines
-    lighthouse, watch, doctor                   serve, monitor and diagnose a run
-    train, inference                            train an image classifier and use it
-    simulate, compare                           run experiments and report their results
+    run                           runs a DDP program, or a script that calls `attach`
+    lighthouse, watch, doctor     serve, monitor and diagnose a run
+    train, inference              train an image classifier and use it
+    simulate, compare             run experiments and report their results
 
-The commands that take training settings resolve them in `config` and `multi_gpu_options`, check
-them in `settings_validation`, and arrange them for --help in `option_groups`.
+The commands that take training settings resolve them in `options`, and check them in `validation`.
+`doctor` uses `host_checks`, and `device_checks` with its child process `device_trial`.
 
 The `Args:` section of a command's function is the text of its options in --help.
 """

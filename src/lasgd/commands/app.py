@@ -15,25 +15,15 @@ from cyclopts import App, CycloptsError, Parameter, UnusedCliTokensError
 from pydantic import ValidationError
 from rich.text import Text
 
-from lasgd.commands import (
-    compare,
-    doctor,
-    inference,
-    lighthouse,
-    run,
-    simulate,
-    train,
-    watch,
-)
-from lasgd.commands.config import format_validation_error
-from lasgd.commands.option_groups import assign_help_groups
+from lasgd.commands import compare, doctor, inference, lighthouse, run, simulate, train, watch
+from lasgd.commands.options import assign_help_groups, format_validation_error
 from lasgd.commands.unexpected_errors import describe_unexpected_error
+from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.common.interrupts import exit_on_sigint
+from lasgd.common.version import __version__
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.launcher.network.invitation import INVITATION
 from lasgd.launcher.processes.escaping_console import EscapingConsole
-from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.common.signals import exit_on_sigint
-from lasgd.library.common.version import __version__
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 # A condition is an object in the settings, but a single token on the command line.

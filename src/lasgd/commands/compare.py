@@ -9,20 +9,25 @@ from typing import Annotated, Any
 from cyclopts import Group, Parameter
 from pydantic import BaseModel, Field, ValidationError
 
-from lasgd.commands.config import check_keys, format_validation_error, resolve_settings
-from lasgd.commands.multi_gpu_options import reject_nodes
-from lasgd.commands.option_groups import FLATTEN, CommonPath, PresetName
-from lasgd.commands.settings_validation import check_data_and_model, check_settings
+from lasgd.commands.options import (
+    FLATTEN,
+    CommonPath,
+    PresetName,
+    check_keys,
+    format_validation_error,
+    resolve_settings,
+)
 from lasgd.commands.unexpected_errors import report_unexpected_errors
+from lasgd.commands.validation import check_data_and_model, check_settings, reject_nodes
+from lasgd.common.errors import ConfigurationError, LasgdError, unknown_name_error
+from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun, TuningMode
 from lasgd.lab.compare.report import TARGET_FRACTION, write_report
 from lasgd.lab.compare.runner import ComparisonRunner
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
-from lasgd.library.common.errors import ConfigurationError, LasgdError, unknown_name_error
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.run_folder.lock import new_run_path
 from lasgd.recipe.settings import ConditionField, TrainSettings, option
+from lasgd.storage.run_folder.lock import new_run_path
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
 DEFAULT_REFERENCE = "sync_sgd"
@@ -222,7 +227,7 @@ def parse_entries(arguments: Iterable[str], shared: TrainSettings) -> tuple[Comp
 
 
 def _parse_entry(label: str, shared: TrainSettings) -> ComparisonEntry:
-    from lasgd.library.algorithms.registry import find  # imports torch
+    from lasgd.algorithms.registry import find  # imports torch
 
     name, *pairs = label.split(":")
     context = f"--algorithms: entry {label!r}"

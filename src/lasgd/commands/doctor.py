@@ -7,12 +7,12 @@ from pathlib import Path
 
 from rich.text import Text
 
-from lasgd.commands.diagnostics.host_checks import DiagnosticResult, check_host, failure
+from lasgd.commands.host_checks import DiagnosticResult, check_host, failure
+from lasgd.common.errors import ConfigurationError
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.reachability import UnreachableError
 from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.library.common.errors import ConfigurationError
 
 HELP = (
     "Say whether this machine can train, or can join a run.\n\nNo run needs this check first. "
@@ -45,7 +45,7 @@ def doctor(
         task = f"join the run at {invitation.address}"
         results.append(_check_invitation(invitation))
     elif not skip_devices:
-        from lasgd.commands.diagnostics.device_checks import check_devices  # imports torch
+        from lasgd.commands.device_checks import check_devices  # imports torch
 
         results += check_devices()
     print_line(f"{_verdict(results, task)}\n")

@@ -9,9 +9,9 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter, validators
 
+from lasgd.common.errors import ConfigurationError, DataError, format_count
 from lasgd.launcher.processes.safe_output import print_error, print_line
-from lasgd.library.common.errors import ConfigurationError, DataError, format_count
-from lasgd.library.run_folder.records import read_json
+from lasgd.storage.run_folder.records import read_json
 
 PREDICT_HELP = "Classify pictures with the model of a finished run."
 EVALUATE_HELP = "Measure the accuracy of the model of a finished run on labeled images."
@@ -42,8 +42,11 @@ def predict(
         images: Image files, or folders to search for them.
         top: Number of classes to show for each image, the most probable first.
     """
-    from lasgd.library.common.devices import select_device
-    from lasgd.recipe.classifier import classify, load_classifier  # imports torch
+    from lasgd.common.devices import select_device
+    from lasgd.recipe.classifier import (
+        classify,  # imports torch
+        load_classifier,
+    )
     from lasgd.recipe.data.images import list_images
 
     paths = []
@@ -92,7 +95,7 @@ def evaluate(
             Default: that of the run.
         workers: Number of DataLoader worker processes.
     """
-    from lasgd.library.common.devices import select_device
+    from lasgd.common.devices import select_device
     from lasgd.recipe import evaluation  # imports torch
     from lasgd.recipe.classifier import load_classifier
     from lasgd.recipe.data.dataset import open_validation

@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
-from lasgd.commands.option_groups import FLATTEN
-from lasgd.launcher.elastic.lighthouse import Lighthouse
+from lasgd.commands.options import FLATTEN
+from lasgd.common.errors import LasgdError
+from lasgd.common.interrupts import raise_on_sigint
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.library.common.errors import LasgdError
-from lasgd.library.common.signals import raise_on_sigint
-from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
 
 HELP = (
     "Run the rendezvous server of a multi-host run on a machine that does not train.\n\nStart it "

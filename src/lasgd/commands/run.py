@@ -15,10 +15,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NoReturn
 
-from lasgd.ddp.messages import report
+from lasgd.common.errors import ConfigurationError, LasgdError, format_ranks
+from lasgd.common.interrupts import signal_handler
+from lasgd.common.protocol import MAX_SECONDS
+from lasgd.common.rank_state_file import QUIET
+from lasgd.communication.network.interfaces import LOOPBACK
+from lasgd.communication.network.secret import Secret, private_folder
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.ddp.notices import report
 from lasgd.launcher.ddp import agent, ssh_hosts
 from lasgd.launcher.ddp.rendezvous import Rendezvous, RunSettings
-from lasgd.launcher.elastic.lighthouse import ANNOUNCE_AFTER_S, Lighthouse
+from lasgd.launcher.elastic.hosting import ANNOUNCE_AFTER_S, Lighthouse
 from lasgd.launcher.elastic.local_ranks import RankLauncher
 from lasgd.launcher.network.invitation import INVITATION, PROMPT, Invitation
 from lasgd.launcher.network.listener import LighthouseOptions, Listener
@@ -26,15 +33,8 @@ from lasgd.launcher.processes.gpus import visible_gpus
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
-from lasgd.library.common.errors import ConfigurationError, LasgdError, format_ranks
-from lasgd.library.common.protocol import MAX_SECONDS
-from lasgd.library.common.rank_state_file import QUIET
-from lasgd.library.common.signals import signal_handler
-from lasgd.library.communication.network.interfaces import LOOPBACK
-from lasgd.library.communication.network.secret import Secret, private_folder
-from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.system.signals import STOP_SIGNALS
-from lasgd.library.system.terminal import portable_path, quote_command
+from lasgd.system.signals import STOP_SIGNALS
+from lasgd.system.terminal import portable_path, quote_command
 
 HELP = (
     "Run a DistributedDataParallel program on several machines, like torchrun.\n\nIt starts one "

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from lasgd.commands.config import resolve_settings
-from lasgd.commands.multi_gpu_options import collapse_nodes
-from lasgd.commands.option_groups import FLATTEN, CommonPath
-from lasgd.commands.settings_validation import check_simulation
+from lasgd.commands.options import FLATTEN, CommonPath, resolve_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
+from lasgd.commands.validation import check_simulation, collapse_nodes
+from lasgd.common.errors import format_count
+from lasgd.common.interrupts import raise_on_sigint
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_line
-from lasgd.library.common.errors import format_count
-from lasgd.library.common.signals import raise_on_sigint
-from lasgd.library.run_folder.lock import new_run_path, prepare_run_folder
 from lasgd.recipe.settings import SimulationSettings, run_name
+from lasgd.storage.run_folder.lock import new_run_path, prepare_run_folder
 
 HELP = (
     "Simulate a training run on a cluster, in one process on this machine.\n\n--ranks, --network "

@@ -10,32 +10,32 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from lasgd.commands.config import read_resumed_settings, resolve_settings
-from lasgd.commands.multi_gpu_options import resolve_nodes
-from lasgd.commands.option_groups import (
+from lasgd.commands.options import (
     ELASTIC,
     FLATTEN,
     OUTPUT,
     CommonPath,
     PresetName,
+    read_resumed_settings,
+    resolve_settings,
 )
-from lasgd.commands.settings_validation import check_data_and_model, check_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
+from lasgd.commands.validation import check_data_and_model, check_settings, resolve_nodes
+from lasgd.common.errors import ConfigurationError, format_count
+from lasgd.common.interrupts import raise_on_sigint
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
-from lasgd.launcher.processes.rank_process import record_error
+from lasgd.launcher.processes.rank_main import record_error
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
-from lasgd.library.common.errors import ConfigurationError, format_count
-from lasgd.library.common.signals import raise_on_sigint
-from lasgd.library.run_folder.extension import reopen_finished
-from lasgd.library.run_folder.lock import check_unused, new_run_path, prepare_run_folder
-from lasgd.library.run_folder.records import (
+from lasgd.recipe.display import print_summary
+from lasgd.recipe.settings import TrainSettings, resume_options, run_name
+from lasgd.storage.run_folder.lock import check_unused, new_run_path, prepare_run_folder
+from lasgd.storage.run_folder.records import (
     has_checkpoint,
     is_finished,
+    reopen_finished,
     write_json_atomically,
 )
-from lasgd.recipe.display.summary import print_summary
-from lasgd.recipe.settings import TrainSettings, resume_options, run_name
 
 HELP = (
     "Train an image classifier on several ranks, none of which waits for another.\n\nA rank is a "
@@ -143,7 +143,7 @@ def _parse_trackers(text: str) -> tuple[str, ...]:
     """Returns the names in --trackers. Raises ConfigurationError if one cannot be used."""
     names = tuple(name.strip() for name in text.split(",") if name.strip())
     if names:
-        from lasgd.library.recording.trackers import check_trackers
+        from lasgd.storage.recording.trackers import check_trackers
 
         check_trackers(names)
     return names

@@ -6,12 +6,10 @@ import time
 from json import dumps
 from pathlib import Path
 
+from lasgd.common.interrupts import raise_on_sigint
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.library.common.signals import raise_on_sigint
-from lasgd.library.run_folder.progress import read_state
-from lasgd.library.run_folder.status import newest_run, read_status
-from lasgd.recipe.display.live import POLL_INTERVAL_S, ProgressDisplay
-from lasgd.recipe.display.summary import print_summary
+from lasgd.recipe.display import POLL_INTERVAL_S, ProgressDisplay, print_summary
+from lasgd.storage.run_folder.progress import newest_run, read_state, read_status
 
 HELP = (
     "Monitor a training run.\n\nFor `lasgd train` and for your own "

@@ -15,9 +15,9 @@ import runpy
 import sys
 from pathlib import Path
 
+from lasgd.common.errors import LasgdError
 from lasgd.ddp import patching
-from lasgd.ddp.messages import report
-from lasgd.library.common.errors import LasgdError
+from lasgd.ddp.notices import report
 
 
 def main() -> None:
@@ -28,7 +28,7 @@ def main() -> None:
         os.environ.update(patching.bootstrap_variables(patching.__name__))
     try:
         _run(sys.argv[1:])
-        if registration := sys.modules.get("lasgd.ddp.registration"):
+        if registration := sys.modules.get("lasgd.ddp.wrapper"):
             registration.wait_ended()
         elif os.environ.get("RANK") == "0":
             report("nothing was averaged, because this process has not used DDP over all ranks")

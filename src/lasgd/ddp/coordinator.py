@@ -23,14 +23,14 @@ from torch.optim.optimizer import (
 )
 
 from lasgd.ddp import optimizers
-from lasgd.ddp.cluster import Cluster
 from lasgd.ddp.engine import Engine, find_unsupported
 from lasgd.ddp.lockstep import Lockstep, Status
-from lasgd.ddp.messages import format_duration, report
+from lasgd.ddp.machines import Cluster
+from lasgd.ddp.notices import format_duration, report
+from lasgd.ddp.optimizers import WarmUp
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import MAX_PASSES, Measurement, Summary
-from lasgd.ddp.warm_up import WarmUp
-from lasgd.library.runtime.membership.broadcast import digest
+from lasgd.runtime.membership.broadcast import digest
 
 LEAD = 6
 """The number of passes by which a rank may be ahead of the slowest one."""

@@ -11,32 +11,29 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from lasgd.ddp.cluster import Cluster
+from lasgd.algorithms import registry
+from lasgd.api.planning import wait_plan
+from lasgd.common.errors import ConfigurationError
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.communication.transport.gloo import GlooTransport
+from lasgd.communication.transport.peers import Peers
+from lasgd.communication.transport.zeromq import ZmqTransport
+from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
+from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.core.update_rule.outer_momentum import Rule, rule_of
 from lasgd.ddp.link_share import LinkShare
-from lasgd.ddp.messages import report
+from lasgd.ddp.machines import Cluster
+from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.unlike_data import GradientComparison, GradientSampler
-from lasgd.library.algorithms import registry
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.communication.transport.gloo_transport import GlooTransport
-from lasgd.library.communication.transport.peers import Peers
-from lasgd.library.communication.transport.zmq_transport import ZmqTransport
-from lasgd.library.config.averaging_config import MAX_TIMEOUT_S, AveragingConfig
-from lasgd.library.core.run_state.run_budget import UNLIMITED_SAMPLES
-from lasgd.library.core.tensors.flat_layout import FlatLayout
-from lasgd.library.core.update_rule.optimizer_rules import Rule, rule_of
-from lasgd.library.planning import wait_plan
-from lasgd.library.run_files import RunFiles
-from lasgd.library.runtime.lifecycle.phase import LifecyclePhase
-from lasgd.library.runtime.nodes.role import Role
-from lasgd.library.runtime.nodes.role_selection import wait_node_role
-from lasgd.library.runtime.optimizer.optimizer_hooks import (
-    OptimizerHooks,
-    check_optimizers,
-)
-from lasgd.library.runtime.run_plan import RunArguments, RunPlan
-from lasgd.library.runtime.workers import RankWorkers
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.runtime.nodes.role import Role
+from lasgd.runtime.nodes.role_selection import wait_node_role
+from lasgd.runtime.optimizer.step_hooks import OptimizerHooks, check_optimizers
+from lasgd.runtime.run_plan import RunArguments, RunPlan
+from lasgd.runtime.workers import RankWorkers
+from lasgd.storage.run_files import RunFiles
 
 MAX_PASSES_PER_STEP = 256
 """More passes than any usual accumulation suggest that the program updates its weights by hand."""

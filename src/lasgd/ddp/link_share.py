@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import time
 
-from lasgd.ddp.cluster import Cluster
-from lasgd.library.common.torch_distributed import count_default_collectives
-from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.transport.peers import Peers
-from lasgd.library.system.pacing import limit_sending_rate
+from lasgd.common.torch_distributed import count_default_collectives
+from lasgd.communication.network.sockets import parse_address
+from lasgd.communication.transport.peers import Peers
+from lasgd.ddp.machines import Cluster
+from lasgd.system.tcp import limit_sending_rate
 
 MAX_DELAY = 0.04
 MIN_SHARE = 0.2

@@ -14,12 +14,12 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from lasgd.ddp.messages import report
-from lasgd.library.common.errors import PeerError
-from lasgd.library.common.protocol import Count, decode, encode
-from lasgd.library.common.torch_distributed import count_default_collectives
-from lasgd.library.communication.network.messenger import KEEPALIVE_S
-from lasgd.library.communication.transport.peers import Peers
+from lasgd.common.errors import PeerError
+from lasgd.common.protocol import Count, decode, encode
+from lasgd.common.torch_distributed import count_default_collectives
+from lasgd.communication.network.messenger import KEEPALIVE_S
+from lasgd.communication.transport.peers import Peers
+from lasgd.ddp.notices import report
 
 TICK_S = 0.25
 CONFIRM_S = 5.0

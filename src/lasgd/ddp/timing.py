@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from lasgd.ddp.handshake import AllReduceCost
 from lasgd.ddp.lockstep import Status
-from lasgd.ddp.messages import format_duration
+from lasgd.ddp.notices import format_duration
 
 CHECK_PASSES = 8
 CHECK_S = 0.5

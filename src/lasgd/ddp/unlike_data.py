@@ -14,9 +14,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lasgd.common.devices import HostCopy
+from lasgd.core.status.health import PersistenceTest
 from lasgd.ddp.lockstep import Status
-from lasgd.library.common.devices import HostCopy
-from lasgd.library.core.status.persistence import PersistenceTest
 
 ELEMENTS = 256
 WINDOW_STEPS = 8

@@ -3,7 +3,6 @@
 Start with `cluster`, which describes the step times and links. These modules apply them:
 
     slow_steps            pads local steps with sleep
-    emulated_rank         applies the condition within a rank that has called `attach`
     network_namespaces    shapes real links with the Linux kernel, which requires root
     delayed_transport     pads collectives with sleep, where namespaces are not available
 """

@@ -36,10 +36,10 @@ from pathlib import Path
 
 import filelock
 
-from lasgd.emulation.cluster.links import Link
+from lasgd.common.errors import ConfigurationError
 from lasgd.emulation.cluster.network_model import STANDARD_MTU_BYTES, frame_bytes, mtu_bytes
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.system.host import IS_LINUX, NAME
+from lasgd.emulation.cluster.spec import Link
+from lasgd.system.host import IS_LINUX, NAME
 
 MAX_RANKS = 64
 """The maximum number of ranks in one emulated network."""

@@ -12,15 +12,14 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.common.extras import require
-from lasgd.library.common.protocol import decode_text
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.shared_store import SharedStore
-from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.communication.network.store_server import StoreServer
-from lasgd.library.communication.rendezvous.membership_messages import RankAllocation
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
+from lasgd.common.errors import ConfigurationError, PeerError
+from lasgd.common.extras import require
+from lasgd.common.protocol import decode_text
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_client import SharedStore, StoreClient
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.communication.rendezvous.membership_messages import RankAllocation
+from lasgd.communication.rendezvous.membership_service import MembershipService
 
 try:
     import ray.train

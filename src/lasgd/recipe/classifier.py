@@ -11,17 +11,14 @@ import torch
 from pydantic import BaseModel, Field
 from torch import Tensor, nn
 
-from lasgd.library.common.errors import ConfigurationError, DataError
-from lasgd.library.run_folder.records import (
-    read_record,
-    write_json_atomically,
-)
+from lasgd.common.errors import ConfigurationError, DataError
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import open_image
 from lasgd.recipe.data.preprocessing import Preprocessing
 from lasgd.recipe.model_libraries import find_model, loading_errors, read_folder
 from lasgd.recipe.models import build_model, check_model
 from lasgd.recipe.settings import TrainSettings, is_import_path, is_library_model
+from lasgd.storage.run_folder.records import read_record, write_json_atomically
 
 CLASSIFIER_FILE = "classifier.json"
 MODEL_FILE = "model.safetensors"

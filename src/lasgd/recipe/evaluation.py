@@ -14,9 +14,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lasgd import DataError, LasgdError
-from lasgd.library.common.errors import escape_controls
-from lasgd.library.run_folder.model_file import save_model
-from lasgd.library.run_folder.records import (
+from lasgd.common.errors import escape_controls
+from lasgd.recipe.data.batches import validation_loader
+from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
+from lasgd.recipe.data.images import format_names
+from lasgd.storage.run_folder.model_file import save_model
+from lasgd.storage.run_folder.records import (
     EvalResult,
     append_metrics,
     read_json,
@@ -24,10 +27,7 @@ from lasgd.library.run_folder.records import (
     update_run,
     write_json_atomically,
 )
-from lasgd.library.system.cpu_cores import usable_cores
-from lasgd.recipe.data.batches import validation_loader
-from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
-from lasgd.recipe.data.images import format_names
+from lasgd.system.host import usable_cores
 
 BATCH_SIZE = 250
 """Validation batch size for images of up to 224 x 224 pixels. Larger images use proportionally

@@ -10,35 +10,34 @@ from dataclasses import replace
 from pathlib import Path
 
 import lasgd
+from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.emulation import network_namespaces
 from lasgd.emulation.network_namespaces import ShapedNetwork
-from lasgd.launcher.elastic.lighthouse import Lighthouse, serve_local_run
+from lasgd.launcher.elastic.hosting import Lighthouse, serve_local_run
 from lasgd.launcher.elastic.local_ranks import RankLauncher, torchrun_environment
 from lasgd.launcher.elastic.rank_outcomes import MachineResult, describe_script_failure
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
-from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.run_folder.progress import STATE_FILE
-from lasgd.library.run_folder.records import (
+from lasgd.recipe.display import ProgressDisplay, print_summary
+from lasgd.recipe.settings import TrainSettings
+from lasgd.storage.run_folder.records import (
     DEPARTED_MESSAGE,
+    STATE_FILE,
     LinkEmulation,
     RunRecord,
     read_run,
     write_json_atomically,
     write_run,
 )
-from lasgd.library.run_folder.records import environment as machine_environment
-from lasgd.library.system import files
-from lasgd.library.system.host import loopback_interface
-from lasgd.library.system.signals import SIGKILL
-from lasgd.recipe.display.live import ProgressDisplay
-from lasgd.recipe.display.summary import print_summary
-from lasgd.recipe.settings import TrainSettings
+from lasgd.storage.run_folder.records import environment as machine_environment
+from lasgd.system import files
+from lasgd.system.host import loopback_interface
+from lasgd.system.signals import SIGKILL
 
-TRAIN = ("-P", "-m", "lasgd.launcher.processes.rank_process", "lasgd.recipe.rank")
+TRAIN = ("-P", "-m", "lasgd.launcher.processes.rank_main", "lasgd.recipe.rank")
 """The Python arguments that start a rank. -P keeps files in the working directory from shadowing
 packages."""
 

@@ -24,12 +24,16 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 import lasgd
-from lasgd.emulation.emulated_rank import RankEmulator, with_delays
-from lasgd.launcher.processes.rank_process import SUPERVISOR_PID_VARIABLE
-from lasgd.library.common import devices
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.common.signals import graceful_stop, signal_handler
-from lasgd.library.run_folder.records import (
+from lasgd.common import devices
+from lasgd.common.interrupts import graceful_stop, signal_handler
+from lasgd.common.rank_state_file import INTERRUPTED
+from lasgd.emulation.slow_steps import RankEmulator, with_delays
+from lasgd.launcher.processes.rank_main import SUPERVISOR_PID_VARIABLE
+from lasgd.recipe import evaluation, training
+from lasgd.recipe.classifier import save_classifier
+from lasgd.recipe.data.batches import Batch, training_loader
+from lasgd.recipe.settings import BUDGETS, MAY_DIFFER, TrainSettings
+from lasgd.storage.run_folder.records import (
     LinkEmulation,
     is_finished,
     read_json,
@@ -37,11 +41,7 @@ from lasgd.library.run_folder.records import (
     update_run,
     write_json_atomically,
 )
-from lasgd.library.system.signals import STOP_SIGNALS, hold_sigint
-from lasgd.recipe import evaluation, local_step, setup
-from lasgd.recipe.classifier import save_classifier
-from lasgd.recipe.data.batches import Batch, training_loader
-from lasgd.recipe.settings import BUDGETS, MAY_DIFFER, TrainSettings
+from lasgd.system.signals import STOP_SIGNALS, hold_sigint
 
 
 def run_rank(
@@ -52,21 +52,21 @@ def run_rank(
     trackers: Sequence[str] = (),
 ) -> int:
     """Trains one rank, and returns 0, or 130 if it was interrupted. Raises LasgdError."""
-    data = setup.open_dataset(settings)
-    model = setup.make_model(settings, data).to(lasgd.select_device(settings.device))
-    optimizer = setup.make_optimizer(settings, model)
+    data = training.open_dataset(settings)
+    model = training.make_model(settings, data).to(lasgd.select_device(settings.device))
+    optimizer = training.make_optimizer(settings, model)
     loader = training_loader(data, settings.seed, settings.batch_size, settings.workers)
 
     # Ranks with other settings or other images would silently train something else.
     identity = settings.model_dump(mode="json", exclude={*MAY_DIFFER, *BUDGETS})
     identity |= data.fingerprint()
-    config = setup.averaging_config(settings, must_match=identity)
+    config = training.averaging_config(settings, must_match=identity)
     if link_emulation == "user space":
         config = with_delays(config, settings.condition, settings.world_size)
     averaging = lasgd.attach(
         _wrap_in_node(model, settings),
         optimizer,
-        samples=setup.budget(settings, data),
+        samples=training.budget(settings, data),
         seconds=settings.seconds,
         batch_size=settings.batch_size,
         algorithm=settings.algorithm,
@@ -120,15 +120,15 @@ def train(
     skipped = evaluation.SkippedImages(out)
     start = averaging.stats()
     # A resumed run must not repeat the dropout masks of its beginning.
-    torch.manual_seed(setup.rank_seed(settings, averaging.rank) + start.samples)
+    torch.manual_seed(training.rank_seed(settings, averaging.rank) + start.samples)
     interval = int(averaging.progress * settings.evaluations)
 
     for batch in averaging.batches(loader):
         skipped.add(batch.skipped)
         images, labels = batch.on(device)
         with emulator.slowed_down():
-            loss = local_step.compute_gradients(forward, images, labels, settings)
-        local_step.step_optimizer(optimizer, settings, averaging.progress)
+            loss = training.compute_gradients(forward, images, labels, settings)
+        training.step_optimizer(optimizer, settings, averaging.progress)
         averaging.log(loss=loss)
 
         # Evaluating here would hold up the algorithms that wait for every rank, so the weights are

@@ -4,10 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.links import Link
-from lasgd.emulation.cluster.spec import PRESETS, ClusterSpec, parse_condition
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.transport.cost import ring_all_reduce_s
+from lasgd.common.errors import ConfigurationError
+from lasgd.communication.transport.cost import ring_all_reduce_s
+from lasgd.emulation.cluster.spec import PRESETS, ClusterSpec, Link, parse_condition
 from lasgd.recipe.settings import SimulationSettings
 
 

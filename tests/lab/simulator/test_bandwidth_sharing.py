@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from lasgd.common.errors import InternalError
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import (
     MessageArrival,
     NetworkFlowSimulator,
     max_min_rates,
 )
-from lasgd.library.common.errors import InternalError
 
 CAPACITY = st.floats(1e-3, 1e12)
 

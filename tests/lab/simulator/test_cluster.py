@@ -10,16 +10,16 @@ import pytest
 import torch
 
 from idle_ranks import Idle, idle_replica
+from lasgd.algorithms import registry
+from lasgd.algorithms.registry import Algorithm
+from lasgd.common.errors import InternalError
+from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.collectives.requests import AllReduceMean
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.rank_counters import RankCounters
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
+from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.library.algorithms import registry
-from lasgd.library.algorithms.registry import Algorithm
-from lasgd.library.common.errors import InternalError
-from lasgd.library.core.collectives.algorithm_requests import AllReduceMean
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.run_state import EndReason, SharedRunState
-from lasgd.library.core.status.rank_counters import RankCounters
 from scripted_driver import Point
 
 
@@ -199,7 +199,7 @@ def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
 
 
 def _five_steps(replica, run_state):
-    from lasgd.library.core.collectives.algorithm_requests import ComputeGradient, StepOptimizer
+    from lasgd.core.collectives.requests import ComputeGradient, StepOptimizer
 
     for _ in range(5):
         yield ComputeGradient()

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from idle_ranks import simulate
+from lasgd.algorithms import registry
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.cpu_cost import PLAIN, CpuCost
+from lasgd.lab.simulator.costs import PLAIN, CpuCost
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
-from lasgd.library.algorithms import registry
 
 ELEMENTS = 1000
 COST = CpuCost({PLAIN: (0.0, 0.1 / ELEMENTS), "fp32": (0.2, 0.0), "int8": (0.3, 0.0)})

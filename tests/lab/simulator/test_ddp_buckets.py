@@ -7,14 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from idle_ranks import Idle, idle_replica, simulate
+from lasgd.algorithms import registry
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
+from lasgd.lab.simulator.costs import NO_OVERLAP, DDPOverlapModel
+from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
-from lasgd.library.algorithms import registry
-from lasgd.library.core.run_state.run_state import SharedRunState
 
 MIB = 2**20
 

@@ -14,15 +14,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from idle_ranks import Idle, idle_replica
-from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
-from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.point_to_point import SimulatedConnections
-from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
-from lasgd.library.algorithms import common
-from lasgd.library.algorithms.registry import Algorithm
-from lasgd.library.common.errors import InternalError
-from lasgd.library.core.collectives.algorithm_requests import (
+from lasgd.algorithms.registry import Algorithm
+from lasgd.common.errors import InternalError
+from lasgd.core import subroutines
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.collectives.requests import (
     ComputeGradient,
     MessageChannel,
     Receive,
@@ -32,7 +28,11 @@ from lasgd.library.core.collectives.algorithm_requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
+from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
+from lasgd.lab.simulator.messages import SimulatedConnections
+from lasgd.lab.simulator.rank_state import SimulatedRank
+from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 
 
 def transmit(
@@ -135,7 +135,7 @@ def run(
     trace = []
     ranks = [SimulatedRank(idle_replica(rank, 9), repeat(step_s), Idle()) for rank in range(n)]
     cluster = SimulatedCluster(
-        Algorithm("writes", compute, common.header_rounds, exchange, uses_p2p=True),
+        Algorithm("writes", compute, subroutines.header_rounds, exchange, uses_p2p=True),
         ranks,
         [SharedRunState(n, samples)],
         CommunicationModel(lambda *_: 0.0, network or NetworkModel(n, 100.0)),

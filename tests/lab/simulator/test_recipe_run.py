@@ -9,18 +9,17 @@ import pytest
 import safetensors.torch
 import torch
 
+from lasgd.algorithms import registry
 from lasgd.commands.app import main
+from lasgd.common.errors import ConfigurationError, DivergenceError
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator import recipe_run
-from lasgd.lab.simulator.batches import ShardBatches
-from lasgd.lab.simulator.recipe_run import run_simulation
-from lasgd.library.algorithms import registry
-from lasgd.library.common.errors import ConfigurationError, DivergenceError
-from lasgd.library.run_folder.records import read_lines, read_run
-from lasgd.recipe import local_step
+from lasgd.lab.simulator.recipe_run import ShardBatches, run_simulation
+from lasgd.recipe import training
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.setup import make_model, make_optimizer
+from lasgd.recipe.training import make_model, make_optimizer
+from lasgd.storage.run_folder.records import read_lines, read_run
 from training_batches import training_batches
 
 pytestmark = pytest.mark.slow
@@ -74,9 +73,9 @@ def test_one_rank_is_torch_sgd_on_its_own_batches_bit_for_bit(tmp_path):
     batches = training_batches(data, seed=0, rank=0, batch_size=8, workers=0)
     for step in range(steps):
         batch = next(batches)
-        local_step.compute_gradients(model, *batch.on("cpu"), chosen)
+        training.compute_gradients(model, *batch.on("cpu"), chosen)
         # the header tells of the steps before
-        local_step.step_optimizer(optimizer, chosen, min(1.0, step * 8 / 80))
+        training.step_optimizer(optimizer, chosen, min(1.0, step * 8 / 80))
     torch.set_num_threads(threads)
     found = weights(tmp_path / "run")
     assert all(torch.equal(found[name], tensor) for name, tensor in model.state_dict().items())

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from lasgd.lab.simulator.replica_distance import consensus_distance, mean_replica, shared_model
-from lasgd.library.algorithms import registry
+from lasgd.algorithms import registry
+from lasgd.lab.simulator.recipe_run import consensus_distance, mean_replica, shared_model
 from quadratics import Run
 
 TARGETS = [[-2.0, 1.0], [0.5, 3.0], [4.5, -1.0], [1.0, 1.0]]

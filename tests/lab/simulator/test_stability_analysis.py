@@ -9,7 +9,7 @@ import pytest
 import torch
 from test_cluster import Run, points
 
-from lasgd.library.core.update_rule.outer_momentum import MIN_FRAGMENTS
+from lasgd.core.update_rule.outer_momentum import MIN_FRAGMENTS
 from stability_analysis import (
     MAX_STABLE_GROWTH,
     MeanStabilityModel,

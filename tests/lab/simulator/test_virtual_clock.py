@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from lasgd.common.errors import ConfigurationError
 from lasgd.lab.simulator.virtual_clock import EventClock
-from lasgd.library.common.errors import ConfigurationError
 
 
 class Note:

@@ -5,10 +5,17 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from lasgd.launcher.ddp.differences import digest_parts, find_differences
-from lasgd.launcher.ddp.rendezvous import Assignment, Machine, Outcome, Rendezvous, RunSettings
-from lasgd.library.common.protocol import PROTOCOL_VERSION, encode
-from lasgd.library.communication.network.key_value_service import RequestRejected
+from lasgd.common.protocol import PROTOCOL_VERSION, encode
+from lasgd.communication.network.key_value_service import RequestRejected
+from lasgd.launcher.ddp.rendezvous import (
+    Assignment,
+    Machine,
+    Outcome,
+    Rendezvous,
+    RunSettings,
+    digest_parts,
+    find_differences,
+)
 
 FAILURE = Outcome(3, "rank 1 has failed", restarts=True)
 

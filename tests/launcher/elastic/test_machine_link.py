@@ -10,9 +10,9 @@ from unittest import mock
 
 import pytest
 
-from lasgd.launcher.elastic import machine_link
+from lasgd.common.protocol import PROTOCOL_VERSION
+from lasgd.launcher.elastic import machine_registry
 from lasgd.launcher.elastic.machine_registry import RunStatus
-from lasgd.library.common.protocol import PROTOCOL_VERSION
 
 LIMIT_S = 10.0
 
@@ -51,9 +51,9 @@ def client():
 
 @pytest.fixture
 def link(client, monkeypatch):
-    monkeypatch.setattr(machine_link, "StoreClient", lambda *_: client)
-    monkeypatch.setattr(machine_link, "RETRY_INTERVAL_S", 0)
-    with contextlib.closing(machine_link.MachineLink(mock.Mock())) as link:
+    monkeypatch.setattr(machine_registry, "StoreClient", lambda *_: client)
+    monkeypatch.setattr(machine_registry, "RETRY_INTERVAL_S", 0)
+    with contextlib.closing(machine_registry.MachineLink(mock.Mock())) as link:
         client.wait_request()
         yield link
 

@@ -6,6 +6,8 @@ import signal
 
 import pytest
 
+from lasgd.common.rank_state_file import INTERRUPTED
+from lasgd.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
 from lasgd.launcher.elastic.rank_outcomes import (
     MachineResult,
     RankOutcome,
@@ -13,11 +15,9 @@ from lasgd.launcher.elastic.rank_outcomes import (
     judge_machine,
     may_replace,
 )
-from lasgd.launcher.processes.rank_process import RankErrorReport
+from lasgd.launcher.processes.rank_main import RankErrorReport
 from lasgd.launcher.processes.supervisor import RankExit
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
-from lasgd.library.system.signals import SIGKILL
+from lasgd.system.signals import SIGKILL
 
 
 def exited(code: int, rank: int = 0) -> RankExit:

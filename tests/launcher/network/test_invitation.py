@@ -20,16 +20,16 @@ import pytest
 
 from lasgd.commands.app import main
 from lasgd.commands.run import build_parser
-from lasgd.launcher.elastic.lighthouse import Lighthouse
+from lasgd.common.errors import ConfigurationError, PeerError
+from lasgd.communication.network.connection import PROXIED_ADDRESS
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.sockets import parse_address
+from lasgd.communication.network.store_client import StoreClient
+from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
-from lasgd.library.common.errors import ConfigurationError, PeerError
-from lasgd.library.communication.network.proxy import PROXIED_ADDRESS
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.system import private_files
-from lasgd.library.system.terminal import quote_command
+from lasgd.system import files
+from lasgd.system.terminal import quote_command
 from ports import free_port
 
 SECRET = Secret("0123456789abcdef" * 2)
@@ -110,12 +110,12 @@ def test_an_invitation_does_not_stay_in_the_list_of_processes():
 @pytest.mark.posix
 @pytest.mark.parametrize("option", ["--join", "--invitation-file"])
 def test_the_invitation_file_of_another_user_is_refused(capsys, monkeypatch, tmp_path, option):
-    private_files.write(tmp_path / "file", TEXT)
+    files.write(tmp_path / "file", TEXT)
     if os.getuid() == 0:
         os.chown(tmp_path / "file", 12345, -1)
     else:
         monkeypatch.setattr(os, "getuid", lambda: 12345)
-        monkeypatch.setattr("lasgd.launcher.elastic.lighthouse.private_folder", lambda: tmp_path)
+        monkeypatch.setattr("lasgd.launcher.elastic.hosting.private_folder", lambda: tmp_path)
     assert "belongs to another user" in refusal(
         capsys, "run", "--machines=2", option, "file", "train.py"
     )
@@ -204,9 +204,7 @@ def test_a_port_on_which_nothing_answers_is_no_lighthouse():
 def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(
     capsys, monkeypatch
 ):
-    monkeypatch.setattr(
-        "lasgd.library.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999
-    )
+    monkeypatch.setattr("lasgd.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999)
     monkeypatch.setattr("lasgd.launcher.elastic.machine_registry.PROTOCOL_VERSION", 999)
     options_of_host = LighthouseOptions(host="127.0.0.1", port=0)
     with Lighthouse(options_of_host, "") as lighthouse:
@@ -318,7 +316,7 @@ def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
     with host():
         [file] = (tmp_path / "cache" / "lasgd").iterdir()
-    invitation = private_files.read(file, 1000)  # raises if another user has access
+    invitation = files.read(file, 1000)  # raises if another user has access
     output = capsys.readouterr().out
     assert (invitation.strip() in output) == is_terminal
     assert (quote_command(["join", str(file)]) in output) != is_terminal

@@ -8,12 +8,12 @@ import socket
 
 import pytest
 
-from lasgd.launcher.elastic.lighthouse import Lighthouse
+from lasgd.communication.network.secret import Secret
+from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.network.reachability import UnreachableError, explain
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.system import host
+from lasgd.system import host
 from training_runs import wait_until
 from two_hosts import LIMIT_S, two_hosts
 

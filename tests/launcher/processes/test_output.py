@@ -10,8 +10,8 @@ import sys
 import pytest
 from rich.console import Console
 
+from lasgd.common.errors import LasgdError
 from lasgd.launcher.processes.safe_output import FailSafeStream, fail_safe_output, print_line
-from lasgd.library.common.errors import LasgdError
 
 
 def without_reader():

@@ -10,9 +10,9 @@ import sys
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from lasgd.launcher.processes.rank_process import ERROR_FILE, read_error, record_error
+from lasgd.common.errors import DataError
+from lasgd.launcher.processes.rank_main import ERROR_FILE, read_error, record_error
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand
-from lasgd.library.common.errors import DataError
 
 
 def fail(error: Exception) -> Exception:
@@ -64,7 +64,7 @@ def test_a_rank_whose_supervisor_is_gone_already_does_not_run():
         "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
         "LASGD_SUPERVISOR_PID": "1",
     }
-    command = [sys.executable, "-m", "lasgd.launcher.processes.rank_process", "this"]
+    command = [sys.executable, "-m", "lasgd.launcher.processes.rank_main", "this"]
     ended = subprocess.run(
         command, env=environment, capture_output=True, text=True, timeout=60, check=False
     )
@@ -78,7 +78,7 @@ def test_ctrl_c_while_a_rank_s_python_starts_ends_it_without_a_traceback(tmp_pat
         "import os, signal\nos.kill(os.getpid(), signal.SIGINT)\n"
     )
     command = RankCommand(
-        argv=(sys.executable, "-m", "lasgd.launcher.processes.rank_process", "this"),
+        argv=(sys.executable, "-m", "lasgd.launcher.processes.rank_main", "this"),
         environment={"PYTHONPATH": os.pathsep.join([str(tmp_path), *filter(None, sys.path)])},
         error_file=tmp_path / "error.json",
         log=tmp_path / "log.txt",

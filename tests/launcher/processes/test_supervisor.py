@@ -8,9 +8,9 @@ import sys
 import pytest
 
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand
-from lasgd.library.system.signals import STOP_SIGNALS
+from lasgd.system.signals import STOP_SIGNALS
 
-pytestmark = pytest.mark.posix  # tests/library/system tests the signals of all systems
+pytestmark = pytest.mark.posix  # tests/system tests the signals of all systems
 
 # SIGINT is blocked when a rank starts, so this one gets it when it is ready.
 ENDS_CLEANLY = """

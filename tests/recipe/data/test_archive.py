@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from archives import pack
-from lasgd.library.common.errors import DataError
-from lasgd.library.system.private_files import cache_folder
+from lasgd.common.errors import DataError
 from lasgd.recipe.data.archive import unpack_cached
+from lasgd.system.files import cache_folder
 
 FILES = {f"set/train/cat/{number}.txt": os.urandom(1500) for number in range(20)}
 

@@ -13,8 +13,8 @@ from safetensors import safe_open
 from decoders.network import Process
 from decoders.target import Target
 from helpers import write_state
-from lasgd.library.checkpoint import storage
-from lasgd.library.run_folder.model_file import save_tensors
+from lasgd.storage.checkpoint import file_format
+from lasgd.storage.run_folder.model_file import save_tensors
 
 STATE = {"dense": torch.ones(2), 0: (1.5, Counter("a")), "sparse": [torch.eye(2).to_sparse()]}
 
@@ -36,11 +36,11 @@ def checkpoint_contents() -> Process:
 
     def process(data: bytes) -> None:
         text = data.decode(errors="replace")
-        checksum = str(storage._checksum(text, tensors))
+        checksum = str(file_format._checksum(text, tensors))
         path = Path(folder, "received")
-        metadata = {"lasgd": storage.FORMAT_VERSION, "contents": text, "crc32": checksum}
+        metadata = {"lasgd": file_format.FORMAT_VERSION, "contents": text, "crc32": checksum}
         save_tensors(path, tensors, metadata)
-        storage.read_checkpoint(path)
+        file_format.read_checkpoint(path)
 
     with tempfile.TemporaryDirectory() as folder:
         yield process

@@ -16,24 +16,24 @@ import torch
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
+from lasgd.common.protocol import PROTOCOL_VERSION, decode, encode
+from lasgd.communication.network.key_value_service import RequestRejected
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.core.status.rank_counters import RankCounters
+from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
 from lasgd.ddp.lockstep import Status, find_disagreement
 from lasgd.ddp.unlike_data import ELEMENTS, GradientComparison
 from lasgd.launcher.ddp.rendezvous import Machine, Outcome, Rendezvous, RunSettings
-from lasgd.library.checkpoint import transfer
-from lasgd.library.common.protocol import PROTOCOL_VERSION, decode, encode
-from lasgd.library.communication.network.key_value_service import RequestRejected
-from lasgd.library.communication.rendezvous.group import RankGroup
-from lasgd.library.core.status.rank_counters import RankCounters
-from lasgd.library.core.update_rule.update_scales import MAX_EXPONENT, AgreedScales
-from lasgd.library.recording.rank_reports import RankReport, rank_record
-from lasgd.library.run_folder import timeline
-from lasgd.library.runtime.membership.broadcast import (
+from lasgd.runtime.membership.broadcast import (
     MAX_RESIZED_ELEMENTS,
     digest,
     wait_broadcast,
     wait_resized,
 )
-from lasgd.library.runtime.membership.initial_sync import compare_details
+from lasgd.runtime.membership.initial_sync import compare_details
+from lasgd.storage.checkpoint import transfer
+from lasgd.storage.recording.rank_reports import RankReport, rank_record
+from lasgd.storage.run_folder import timeline
 
 FREE_BYTES = 2**16
 

@@ -27,34 +27,33 @@ from decoders.target import (
     messages_of,
     sequence,
 )
-from lasgd.launcher.elastic.machine_registry import MachineRegistry, MachineReport, RunStatus
-from lasgd.launcher.network.invitation import Invitation
-from lasgd.library.common.protocol import PROTOCOL_VERSION
-from lasgd.library.communication.network.key_value_service import RequestRejected
-from lasgd.library.communication.network.message_stream import (
+from lasgd.common.protocol import PROTOCOL_VERSION
+from lasgd.communication.network.key_value_service import RequestRejected
+from lasgd.communication.network.message_stream import (
     MAX_ROUND_TRIP_S,
     Message,
     MessageStream,
     OutgoingMessage,
     Priority,
 )
-from lasgd.library.communication.network.messenger import Contact, Messenger
-from lasgd.library.communication.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.shared_store import SharedStore
-from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.communication.network.store_server import (
+from lasgd.communication.network.messenger import Contact, Messenger
+from lasgd.communication.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.sockets import parse_address
+from lasgd.communication.network.store_client import SharedStore, StoreClient
+from lasgd.communication.network.store_server import (
     OK,
     REJECTED,
     REQUEST_HEADER,
     RequestDispatcher,
     join_frames,
 )
-from lasgd.library.communication.rendezvous import lighthouse_client
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
-from lasgd.library.runtime.membership.frozen_weights import decode_request
+from lasgd.communication.rendezvous import lighthouse_client
+from lasgd.communication.rendezvous.membership_messages import allocate_rank
+from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.launcher.elastic.machine_registry import MachineRegistry, MachineReport, RunStatus
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.runtime.membership.frozen_weights import decode_request
 
 SECRET = Secret("0123456789abcdef" * 4)
 OWN, PEER = Contact("aa" * 8, "10.0.0.1:5000", "a"), Contact("bb" * 8, "[fd00::2]:5000", "b")

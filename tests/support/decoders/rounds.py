@@ -15,28 +15,23 @@ import torch
 
 from decoders.network import OWN, PEER, Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.library.common.errors import PeerError
-from lasgd.library.common.protocol import decode, encode, require
-from lasgd.library.communication.network.message_stream import Message
-from lasgd.library.communication.network.messenger import LinkStatus
-from lasgd.library.communication.transport import zmq_p2p
-from lasgd.library.communication.transport.peers import Peers
-from lasgd.library.communication.transport.zmq_transport import ZmqTransport
-from lasgd.library.core.collectives.algorithm_requests import AllReduceResult
-from lasgd.library.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
-from lasgd.library.core.run_state.membership_transition import MemberSyncState, plan_transition
-from lasgd.library.core.run_state.run_state import SharedRunState
-from lasgd.library.core.samples import sample_schedule
-from lasgd.library.core.samples.sample_schedule import SamplerReport, SampleSchedule
-from lasgd.library.core.status.status_header import (
-    HEADER_COLUMNS,
-    SAMPLER_COLUMN,
-    RankStatusField,
-    check_header,
-)
-from lasgd.library.core.weighting.shard_weighting import ShardWeighting
-from lasgd.library.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
-from lasgd.library.runtime.monitoring.stats import _rank_stats
+from lasgd.common.errors import PeerError
+from lasgd.common.protocol import decode, encode, require
+from lasgd.communication.network.message_stream import Message
+from lasgd.communication.network.messenger import LinkStatus
+from lasgd.communication.transport import p2p
+from lasgd.communication.transport.peers import Peers
+from lasgd.communication.transport.zeromq import ZmqTransport
+from lasgd.core.agreement.members import MemberSyncState, plan_transition
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
+from lasgd.core.collectives.requests import AllReduceResult
+from lasgd.core.samples import schedule as sample_schedule
+from lasgd.core.samples.schedule import SamplerReport, SampleSchedule
+from lasgd.core.status.header import HEADER_COLUMNS, SAMPLER_COLUMN, RankStatusField, check_header
+from lasgd.core.status.weighting import ShardWeighting
+from lasgd.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
+from lasgd.runtime.monitoring.stats import _rank_stats
 
 DATASET = (100, 7)
 
@@ -213,7 +208,7 @@ def point_to_point() -> Process:
     """The input is a message of a gossip algorithm or a parameter server."""
 
     def process(data: bytes) -> None:
-        transport = zmq_p2p.ZmqP2PTransport(Peers(_ScriptedMessenger(data), (OWN, PEER), ""))
+        transport = p2p.ZmqP2PTransport(Peers(_ScriptedMessenger(data), (OWN, PEER), ""))
         if (received := transport.wait_receive(0, 1, 0.0)) is not None:
             assert math.isfinite(received.weight) and math.isfinite(received.due_s)
 
@@ -221,7 +216,7 @@ def point_to_point() -> Process:
 
 
 def point_to_point_seeds() -> list[bytes]:
-    return [zmq_p2p._HEADER.pack(0, 1.0, 3, 0.0), zmq_p2p._HEADER.pack(1, 0.5, 0, 0.0) + bytes(12)]
+    return [p2p._HEADER.pack(0, 1.0, 3, 0.0), p2p._HEADER.pack(1, 0.5, 0, 0.0) + bytes(12)]
 
 
 CODECS = [

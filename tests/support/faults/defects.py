@@ -10,12 +10,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from unittest import mock
 
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state import membership_transition
-from lasgd.library.core.run_state.membership_transition import MemberSyncState
-from lasgd.library.core.run_state.run_membership import RunMembership
-from lasgd.library.runtime.membership.departure import Departure
-from lasgd.library.runtime.rank_runtime import RankRuntime
+from lasgd.core.agreement import members
+from lasgd.core.agreement.members import MemberSyncState, RunMembership
+from lasgd.core.model.replica import Replica
+from lasgd.runtime.membership.manager import Departure
+from lasgd.runtime.training_loop import RankRuntime
 
 Patch = contextlib.AbstractContextManager
 
@@ -24,7 +23,7 @@ def majority_wins() -> Patch:
     """After a membership change, the largest set of ranks with equal state overrules ranks with
     more training.
     """
-    choose_source = membership_transition._choose_source
+    choose_source = members._choose_source
 
     def choose_by_size(candidates: Sequence[MemberSyncState]) -> MemberSyncState:
         sizes = Counter((member.generation, member.round) for member in candidates)
@@ -36,7 +35,7 @@ def majority_wins() -> Patch:
         ]
         return choose_source(ended or largest)
 
-    return mock.patch.object(membership_transition, "_choose_source", choose_by_size)
+    return mock.patch.object(members, "_choose_source", choose_by_size)
 
 
 @contextlib.contextmanager

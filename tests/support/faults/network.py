@@ -17,13 +17,13 @@ from typing import Any
 
 from faults.scheduler import Process, Scheduler, WaitQueue
 from faults.virtual_modules import Event
-from lasgd.library.communication.network.authentication import DEAD_CONNECTION_S
-from lasgd.library.communication.network.key_value_service import KeyValueService, RequestRejected
-from lasgd.library.communication.network.message_stream import Message
-from lasgd.library.communication.network.messenger import KEEPALIVE_S, STALE_S, Contact, LinkStatus
-from lasgd.library.communication.network.relay import PROBE_AFTER_S
-from lasgd.library.communication.network.store_client import StoreClient, StoreRequestError
-from lasgd.library.communication.network.store_server import StoreService
+from lasgd.communication.network.authentication import DEAD_CONNECTION_S
+from lasgd.communication.network.key_value_service import KeyValueService, RequestRejected
+from lasgd.communication.network.message_stream import Message
+from lasgd.communication.network.messenger import KEEPALIVE_S, STALE_S, Contact, LinkStatus
+from lasgd.communication.network.relay import PROBE_AFTER_S
+from lasgd.communication.network.store_client import StoreClient, StoreRequestError
+from lasgd.communication.network.store_server import StoreService
 
 TICK_S = 0.2
 """The interval of the lighthouse's periodic work."""

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 import greenlet
 import torch
 
-from lasgd.library.system import files
+from lasgd.system import files
 from simulated_device import callers, streams
 
 MIN_WAIT_S = 0.04

@@ -14,7 +14,7 @@ from faults.schedule import Fault, Schedule
 from faults.scheduler import Process
 from faults.simulation import ADDRESS, VirtualCluster
 from faults.workload import Workload
-from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
+from lasgd.communication.rendezvous.membership_messages import allocate_rank
 
 
 @dataclass(frozen=True)

@@ -27,21 +27,18 @@ from faults.scheduler import MIN_WAIT_S, Scheduler, Task, WaitQueue
 
 PACKAGES = (
     "algorithms",
-    "checkpoint",
-    "config",
+    "api",
     "core",
     "communication.network",
     "communication.rendezvous",
-    "recording",
-    "run_folder",
     "runtime",
+    "storage",
 )
 OTHER_MODULES = (
-    "api",
-    "common.transfer_progress",
+    "config",
     "communication.transport.peers",
     "communication.transport.selection",
-    "communication.transport.zmq_transport",
+    "communication.transport.zeromq",
     "system.files",
 )
 CLOCK_TICK_S = 1e-6
@@ -208,12 +205,11 @@ def library_modules() -> list[ModuleType]:
 
     One that was imported later would use the real time.
     """
-    names = [f"lasgd.library.{name}" for name in OTHER_MODULES]
+    names = [f"lasgd.{name}" for name in OTHER_MODULES]
     for name in PACKAGES:
-        package = importlib.import_module(f"lasgd.library.{name}")
+        package = importlib.import_module(f"lasgd.{name}")
         names += [
-            module.name
-            for module in pkgutil.walk_packages(package.__path__, f"lasgd.library.{name}.")
+            module.name for module in pkgutil.walk_packages(package.__path__, f"lasgd.{name}.")
         ]
     for name in names:
         importlib.import_module(name)

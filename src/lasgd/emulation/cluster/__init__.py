@@ -1,6 +1,5 @@
 """The description of a cluster's step times and links, which emulation and simulation share.
 
-Start with `spec`, which parses --condition with the help of `spec_syntax` and `links`. Step times
-come from `compute_models`, and the simulator's communication times from `network_model`. This
-package does not import torch.
+Start with `spec`, which parses --condition. Step times come from `compute_models`, and the
+simulator's communication times from `network_model`. This package does not import torch.
 """

@@ -6,22 +6,140 @@ docs/reference/commands.md defines the terms of --condition.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from decimal import Decimal
 from typing import TypeVar
 
+from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.emulation.cluster.compute_models import StepTimes
-from lasgd.emulation.cluster.links import Link, parse_link
 from lasgd.emulation.cluster.network_model import NetworkModel, mtu_bytes, payload_fraction
-from lasgd.emulation.cluster.spec_syntax import (
-    DURATION,
-    PROBABILITY,
-    SIGMA,
-    SLOWDOWN,
-    parse_options,
-    parse_rank,
+
+# The syntax of --condition.
+#
+# A condition is a list of terms joined by `+`. A term has the form `name=value,option=value`, and
+# its values are ranks or numbers with units, such as 20mbit, 100ms, 1% or 4x.
+
+
+@dataclass(frozen=True)
+class Quantity:
+    """A kind of value, such as a duration, with its units and its range."""
+
+    description: str
+    units: Mapping[str, str]
+    """The size of each unit as a decimal string, which avoids the rounding errors of floats."""
+    minimum: float
+    maximum: float
+
+    def parse(self, text: str) -> float:
+        """Parses a number with a unit, such as `100ms` into 0.1. Raises ConfigurationError."""
+        match = re.fullmatch(r"(\d+\.?\d*|\.\d+)([a-z%]*)", text, re.ASCII)
+        if match is not None and match[2] in self.units:
+            value = float(Decimal(match[1]) * Decimal(self.units[match[2]]))
+            if self.minimum <= value <= self.maximum:
+                return value
+        raise ConfigurationError(f"{text!r} is not {self.description}.")
+
+
+BANDWIDTH = Quantity(
+    "a bandwidth from 1kbit to 1000gbit",
+    {"gbit": "125e6", "mbit": "125e3", "kbit": "125"},  # in bytes/s
+    125.0,
+    1.25e11,
 )
-from lasgd.library.common.errors import ConfigurationError, unknown_name_error
+DURATION = Quantity(
+    "a duration from 1us to 3600s", {"s": "1", "ms": "1e-3", "us": "1e-6"}, 1e-6, 3600.0
+)
+PROBABILITY = Quantity("a percentage from 0% to 100%", {"%": "0.01"}, 0.0, 1.0)
+SLOWDOWN = Quantity("a factor from 1x to 1000x", {"x": "1"}, 1.0, 1000.0)
+SIGMA = Quantity("a number from 0 to 10", {"": "1"}, 0.0, 10.0)
+
+
+def parse_rank(text: str) -> int:
+    """Parses the number of a rank, or `last` into -1. Raises ConfigurationError."""
+    if text == "last":
+        return -1
+    if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
+        raise ConfigurationError(f"{text!r} is not a rank.")
+    return int(text)
+
+
+def parse_options(text: str, known: Collection[str]) -> dict[str, str]:
+    """Parses `1gbit,latency=2ms,nat` into {"": "1gbit", "latency": "2ms", "nat": "yes"}.
+
+    Raises ConfigurationError for an unknown or repeated option.
+    """
+    options = {}
+    for item in text.split(","):
+        name, _, value = item.rpartition("=")
+        if item in known:
+            name, value = item, "yes"
+        if name and name not in known:
+            raise unknown_name_error("option", name, known)
+        if name in options:
+            raise ConfigurationError(f"{item!r} repeats an earlier value.")
+        options[name] = value
+    return options
+
+
+# The description of one rank's link, and its syntax in --condition.
+
+
+_QUANTITIES = {
+    "up": ("up_bytes_per_s", BANDWIDTH),
+    "down": ("down_bytes_per_s", BANDWIDTH),
+    "latency": ("latency_s", DURATION),
+    "loss": ("loss", PROBABILITY),
+    "buffer": ("buffer_s", DURATION),
+}
+
+
+@dataclass(frozen=True)
+class Link:
+    """The link of one rank.
+
+    Latency and loss apply one way between two such links, each of which causes half.
+    """
+
+    up_bytes_per_s: float
+    down_bytes_per_s: float
+    latency_s: float = 0.0
+    loss: float = 0.0
+    """The probability that a packet is lost."""
+    buffer_s: float | None = None
+    """The time for which the router's queue holds packets, in each direction. Defaults to 200 ms.
+    """
+    has_nat: bool = False
+    """Whether the rank has a private address behind a router that accepts no inbound connection."""
+
+    @property
+    def needs_packets(self) -> bool:
+        """Whether the link has loss, a buffer size or NAT, which only real packets can show."""
+        return bool(self.loss or self.buffer_s or self.has_nat)
+
+
+def parse_link(text: str, default: Link | None = None) -> Link:
+    """Parses a link such as `20mbit,up=2mbit,latency=5ms`. Raises ConfigurationError.
+
+    Without a `default` for the rest, both directions need a bandwidth.
+    """
+    options = parse_options(text, (*_QUANTITIES, "nat"))
+    if "" in options:
+        # The unnamed value is the bandwidth of each direction that has none of its own.
+        options = {"up": options[""], "down": options[""]} | options
+    if default is None and not {"up", "down"} <= options.keys():
+        raise ConfigurationError("the link needs a bandwidth for both directions.")
+    fields = {}
+    for name, (attribute, quantity) in _QUANTITIES.items():
+        if name in options:
+            fields[attribute] = quantity.parse(options[name])
+    if "nat" in options:
+        if options["nat"] not in ("yes", "no"):
+            raise ConfigurationError("`nat` must be yes or no.")
+        fields["has_nat"] = options["nat"] == "yes"
+    return replace(default or Link(0.0, 0.0), **fields)
+
 
 ValueT = TypeVar("ValueT")
 

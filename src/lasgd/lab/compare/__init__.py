@@ -1,4 +1,4 @@
-"""Implements `lasgd compare`. Read `plan`, `runner`, `results` and `report` in this order.
+"""Implements `lasgd compare`. Read `plan`, `runner` and `report` in this order.
 
 An *entry* is a compared algorithm with its own settings. A *condition* describes the link speeds
 and step times of a cluster, in the syntax of `--condition`.

@@ -8,11 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
-from lasgd.lab.compare.plan import ComparisonPlan, to_cli_options
-from lasgd.lab.compare.results import RunResult, first_crossing
-from lasgd.library.run_folder.records import environment, write_json_atomically
-from lasgd.library.system.terminal import quote_command
-from lasgd.recipe.display.summary import OVERRUN_LIMIT
+from lasgd.lab.compare.plan import ComparisonPlan, RunResult, first_crossing, to_cli_options
+from lasgd.recipe.display import OVERRUN_LIMIT
+from lasgd.storage.run_folder.records import environment, write_json_atomically
+from lasgd.system.terminal import quote_command
 
 TARGET_FRACTION = 0.95
 """The default target accuracy, as a fraction of the reference's final accuracy."""

@@ -9,23 +9,28 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun
-from lasgd.lab.compare.results import RunResult, read_result
+from lasgd.common.errors import ConfigurationError
+from lasgd.common.interrupts import signal_handler
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.lab.compare.plan import (
+    ComparisonEntry,
+    ComparisonPlan,
+    PlannedRun,
+    RunResult,
+    read_result,
+)
 from lasgd.launcher.processes.child import ChildProcess, wait_stopped
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.common.signals import signal_handler
-from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
-from lasgd.library.run_folder.lock import is_locked, lock_folder
-from lasgd.library.run_folder.records import (
+from lasgd.recipe.settings import option
+from lasgd.storage.run_folder.lock import is_locked, lock_folder
+from lasgd.storage.run_folder.records import (
     is_finished,
     read_json,
     read_lines,
     read_run,
     write_json_atomically,
 )
-from lasgd.library.system.signals import STOP_SIGNALS
-from lasgd.recipe.settings import option
+from lasgd.system.signals import STOP_SIGNALS
 
 STOP_GRACE_S = 30.0
 """How long a run gets to exit when the comparison is interrupted."""

@@ -8,16 +8,16 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from lasgd.lab.simulator.rank_state import SimulatedRank
-from lasgd.library.core.collectives.algorithm_requests import (
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.collectives.codecs import Codec
+from lasgd.core.collectives.compressed_all_reduce import CompressedAllReduce, chunk_blocks
+from lasgd.core.collectives.requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     RoundPurpose,
 )
-from lasgd.library.core.collectives.codecs import Codec
-from lasgd.library.core.collectives.compressed_all_reduce import CompressedAllReduce, chunk_blocks
-from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.lab.simulator.rank_state import SimulatedRank
 
 
 class InMemoryAllReduce:

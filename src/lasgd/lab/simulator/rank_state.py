@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from lasgd.lab.simulator.virtual_clock import ScheduledCall
-from lasgd.library.core.collectives.algorithm_requests import (
+from lasgd.core.agreement.run_state import PARTS, EndReason, SharedRunState
+from lasgd.core.collectives.requests import (
     AllReduceMean,
     AllReduceResult,
     Answer,
@@ -18,9 +18,9 @@ from lasgd.library.core.collectives.algorithm_requests import (
     ReceivedMessage,
     Request,
 )
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.run_state import PARTS, EndReason, SharedRunState
-from lasgd.library.core.status.rank_counters import IntervalCallback, RankCounters, StepTimer
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.rank_counters import IntervalCallback, RankCounters, StepTimer
+from lasgd.lab.simulator.virtual_clock import ScheduledCall
 
 TimelineCallback = Callable[[int, str, float, float], None]
 """Records an interval (rank, kind, begin_s, end_s). The kinds are `compute`, `round`, `wait`,

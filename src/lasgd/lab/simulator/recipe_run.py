@@ -3,48 +3,120 @@
 from __future__ import annotations
 
 import copy
+import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from lasgd.lab.simulator.batches import ShardBatches
-from lasgd.lab.simulator.optimizer_state import adapt_optimizers, optimizer_hooks
-from lasgd.lab.simulator.replica_distance import consensus_distance, shared_model
-from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig, build_cluster
+from lasgd.algorithms import registry
+from lasgd.common import devices
+from lasgd.common.errors import ConfigurationError, DivergenceError
+from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.rank_counters import RankCounters
+from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.core.update_rule.outer_momentum import split_sgd_momentum
+from lasgd.lab.simulator.simulation import (
+    ModelSize,
+    SimulationConfig,
+    adapt_optimizers,
+    build_cluster,
+    optimizer_hooks,
+)
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.library.algorithms import registry
-from lasgd.library.common import devices
-from lasgd.library.common.errors import ConfigurationError, DivergenceError
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.run_state import EndReason
-from lasgd.library.core.status.rank_counters import RankCounters
-from lasgd.library.core.tensors.flat_layout import FlatLayout
-from lasgd.library.core.update_rule.outer_momentum import split_sgd_momentum
-from lasgd.library.recording.rank_reports import RankReport, build_record, rank_record
-from lasgd.library.run_folder.model_file import save_model
-from lasgd.library.run_folder.records import write_json_atomically, write_run
-from lasgd.library.run_folder.timeline import Timeline, write_chrome_trace
-from lasgd.library.system.cpu_cores import usable_cores
-from lasgd.library.system.host_memory import available_bytes
-from lasgd.recipe import local_step
+from lasgd.recipe import training
 from lasgd.recipe.classifier import save_classifier
-from lasgd.recipe.data.batches import Batch
+from lasgd.recipe.data.batches import Batch, TrainingImages
 from lasgd.recipe.data.dataset import ImageSplits
-from lasgd.recipe.display.summary import print_summary
+from lasgd.recipe.display import print_summary
 from lasgd.recipe.evaluation import SkippedImages, evaluate_run, save_snapshot
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
-from lasgd.recipe.setup import (
-    budget,
-    make_model,
-    make_optimizer,
-    open_dataset,
-    rank_seed,
-)
+from lasgd.recipe.training import budget, make_model, make_optimizer, open_dataset, rank_seed
+from lasgd.runtime.data.sampler import ElasticSampler
+from lasgd.storage.recording.rank_reports import RankReport, build_record, rank_record
+from lasgd.storage.run_folder.model_file import save_model
+from lasgd.storage.run_folder.records import write_json_atomically, write_run
+from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
+from lasgd.system.host import available_bytes, usable_cores
+
+# The training batches of simulated ranks, in the order in which real ranks would get them.
+
+
+class ShardBatches:
+    """Loads the batches of `shards` fixed shards. Not thread-safe.
+
+    With a single shard, whichever rank asks gets the next batch of the epoch's permutation, which
+    real ranks divide by speed.
+    """
+
+    def __init__(self, data: ImageSplits, seed: int, batch_size: int, shards: int):
+        self._images = TrainingImages(data, seed)
+        self._sampler = ElasticSampler(data.train, seed=seed)
+        self._batch_size = batch_size
+        self._steps = [0] * shards
+
+    def take(self, rank: int) -> Batch:
+        """Returns the next batch of `rank`."""
+        shards = len(self._steps)
+        shard = rank % shards
+        size = self._batch_size
+        steps_per_epoch = len(self._sampler.fixed_shard(0, shard, shards, size))
+        epoch, step = divmod(self._steps[shard], steps_per_epoch)
+        self._steps[shard] += 1
+        begin = self._sampler.fixed_shard(epoch, shard, shards, size)[step]
+        return self._images.batch(epoch, self._sampler.indices(((begin, begin + size),)))
+
+
+# The mean of several model replicas, and their distance from it.
+
+
+def shared_model(replicas: Sequence[Any]) -> Tensor:
+    """Returns the vector to evaluate, (D,). It is valid until the simulation continues."""
+    latest = replicas[0].latest_mean
+    # The mean of the replicas would also hold progress that compression has not sent yet.
+    if latest is not None and latest.is_complete:
+        return latest.values
+    return mean_replica(replicas)
+
+
+def mean_replica(replicas: Sequence[Any]) -> Tensor:
+    """Returns the mean parameter vector of the replicas that are free of NaN and Inf.
+
+    If there is no such replica, it returns the parameters of the first one.
+    """
+    finite = _finite_replicas(replicas)
+    if not finite:
+        return replicas[0].parameters()
+    return _mean(finite)
+
+
+def consensus_distance(replicas: Sequence[Any]) -> float:
+    """Returns the RMS distance of the finite replicas from their mean, or NaN if there is none."""
+    finite = _finite_replicas(replicas)
+    if not finite:
+        return math.nan
+    mean = _mean(finite)
+    squares = [float((replica.parameters() - mean).double().square().sum()) for replica in finite]
+    return math.sqrt(math.fsum(squares) / len(squares))
+
+
+def _finite_replicas(replicas: Sequence[Any]) -> list[Any]:
+    return [replica for replica in replicas if torch.isfinite(replica.parameters()).all()]
+
+
+def _mean(replicas: Sequence[Any]) -> Tensor:
+    first = replicas[0].parameters()
+    total = first.to(torch.float64, copy=True)
+    for replica in replicas[1:]:  # one at a time, because `parameters` returns a copy
+        total.add_(replica.parameters())
+    return total.div_(len(replicas)).to(first.dtype)
+
 
 MAX_TIMELINE_INTERVALS = 1_000_000  # of all ranks together
 COPIES_PER_RANK = 7
@@ -98,10 +170,10 @@ class SimulatedRecipeTrainer:
 
     def update(self, progress: float) -> None:
         """Takes an optimizer step at the learning rate that the schedule gives for `progress`."""
-        local_step.step_optimizer(self.optimizer, self._settings, progress)
+        training.step_optimizer(self.optimizer, self._settings, progress)
 
     def _compute(self, batch: Batch) -> Tensor:
-        return local_step.compute_gradients(self.model, *batch.on(self._device), self._settings)
+        return training.compute_gradients(self.model, *batch.on(self._device), self._settings)
 
 
 def may_compute_ahead(model: nn.Module, data: ImageSplits) -> bool:

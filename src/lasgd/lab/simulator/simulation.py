@@ -19,15 +19,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal
 
+from torch.optim import Optimizer
+
+from lasgd.algorithms.registry import Algorithm
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.model.hooks import ReplicaHooks
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.health import WARM_UP_STEPS
+from lasgd.core.status.rank_counters import RankCounters
 from lasgd.emulation.cluster.compute_models import ComputeModel, StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.lab.simulator.cluster import CommunicationModel, SimulatedCluster
-from lasgd.lab.simulator.cpu_cost import MEASURED_CPU_COST, CpuCost
-from lasgd.lab.simulator.ddp_buckets import NO_OVERLAP, DDPOverlapModel
+from lasgd.lab.simulator.costs import MEASURED_CPU_COST, NO_OVERLAP, CpuCost, DDPOverlapModel
+from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
-from lasgd.library.algorithms.registry import Algorithm
-from lasgd.library.core.replica.replica import Replica
-from lasgd.library.core.run_state.run_state import SharedRunState
+from lasgd.runtime.optimizer.hyperparameters import HyperparameterOverride
 
 
 @dataclass(frozen=True)
@@ -119,3 +124,33 @@ def build_cluster(
     communication = CommunicationModel(all_reduce_s, network, buckets, simulation.cpu_cost)
     cluster = SimulatedCluster(algorithm, ranks, run_states, communication, record, on_round)
     return cluster, run_states
+
+
+# Connects the replica of a simulated rank to its optimizer, as `lasgd.attach` does.
+
+
+def optimizer_hooks(optimizers: Sequence[Optimizer], counters: RankCounters) -> ReplicaHooks:
+    """Returns hooks that clear the optimizers' state after a recovery, and allow for a warm-up."""
+
+    def clear_state() -> None:
+        for optimizer in optimizers:
+            optimizer.state.clear()
+
+    return ReplicaHooks(
+        on_recovery=clear_state,
+        training_stage=lambda: min(counters.local_steps, WARM_UP_STEPS),
+    )
+
+
+def adapt_optimizers(
+    optimizers: Sequence[Optimizer],
+    replica: Replica,
+    run_state: SharedRunState,
+    algorithm: Algorithm,
+) -> None:
+    """Makes a rank's optimizers step with the local hyperparameters of `algorithm`."""
+    scaling = partial(run_state.local_scaling, replica.counters)
+    override = HyperparameterOverride(
+        optimizers, scaling, algorithm.outer_momentum, algorithm.boost
+    )
+    replica.set_extra_gain(override.extra_gain)

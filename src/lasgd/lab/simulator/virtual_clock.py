@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from lasgd.library.common.errors import ConfigurationError
+from lasgd.common.errors import ConfigurationError
 
 
 class ScheduledCall:

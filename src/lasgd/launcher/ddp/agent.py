@@ -5,31 +5,93 @@ from __future__ import annotations
 import hashlib
 import os
 import signal
+import threading
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
-from lasgd.ddp.messages import report
-from lasgd.launcher.ddp.differences import digest_parts
-from lasgd.launcher.ddp.heartbeat import WAITING_INTERVAL_S, Heartbeat, wait_reply
+from lasgd.common.errors import ConfigurationError, LasgdError, PeerError, format_count
+from lasgd.common.protocol import PROTOCOL_VERSION, encode, require
+from lasgd.communication.network.interfaces import listening_address
+from lasgd.communication.network.sockets import format_address, parse_address
+from lasgd.communication.network.store_client import StoreClient
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.ddp.notices import report
 from lasgd.launcher.ddp.program_hooks import NESTED_LAUNCHER
-from lasgd.launcher.ddp.rendezvous import LINGER_S, Assignment, Machine, Outcome
+from lasgd.launcher.ddp.rendezvous import (
+    LINGER_S,
+    Assignment,
+    Machine,
+    Outcome,
+    digest_parts,
+    silence,
+)
 from lasgd.launcher.ddp.worker_group import WorkerGroup
 from lasgd.launcher.network.invitation import PROBE_TIMEOUT_S, Invitation
 from lasgd.launcher.network.reachability import UnreachableError
-from lasgd.launcher.processes.command_process import SHELL_SIGNAL_OFFSET
+from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.gpus import visible_gpus
 from lasgd.launcher.processes.program_command import ProgramCommand
-from lasgd.library.common.errors import ConfigurationError, PeerError, format_count
-from lasgd.library.common.protocol import require
-from lasgd.library.communication.network.interfaces import listening_address
-from lasgd.library.communication.network.sockets import format_address, parse_address
-from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
-from lasgd.library.system.host import host_name
-from lasgd.library.system.ports import reserve_port
-from lasgd.library.system.signals import signal_name
+from lasgd.system.host import host_name
+from lasgd.system.signals import signal_name
+from lasgd.system.tcp import reserve_port
+
+# Tells the rendezvous that a machine is alive and how it has ended, and learns the outcome.
+
+
+INTERVAL_S = 1.0
+WAITING_INTERVAL_S = 0.1
+"""The time between an agent's requests while its ranks run, and while it waits for the others."""
+
+
+def wait_reply(client: StoreClient, operation: str, message: Any, **options: Any) -> Any:
+    """Sends a request to the rendezvous. See `StoreClient.request_json` for the `options`."""
+    return client.request_json(operation, b"%d" % PROTOCOL_VERSION, encode(message), **options)
+
+
+class Heartbeat:
+    """Reports on a background thread, until the attempt is decided or the server is lost."""
+
+    def __init__(self, client: StoreClient, agent_id: str, assignment: Assignment, server: str):
+        """`server` is what messages call the machine of the rendezvous."""
+        self.outcome = assignment.outcome
+        self._client = client
+        self._agent_id = agent_id
+        self._assignment = assignment
+        self._server = server
+        self._own: Outcome | None = None
+        self._has_ended = threading.Event()
+        threading.Thread(target=self._run, name="lasgd-heartbeat", daemon=True).start()
+
+    def report(self, own: Outcome) -> None:
+        """Sends how this machine's ranks have ended. It does not block."""
+        self._own = own
+        self._has_ended.set()
+
+    def wait_outcome(self, timeout_s: float) -> Outcome | None:
+        """Returns the outcome, or None after the timeout."""
+        deadline_s = time.perf_counter() + timeout_s
+        while self.outcome is None and time.perf_counter() < deadline_s:
+            time.sleep(POLL_INTERVAL_S)
+        return self.outcome
+
+    def _run(self) -> None:
+        _, max_restarts, timeout_s = self._assignment.settings
+        while self.outcome is None:
+            time.sleep(WAITING_INTERVAL_S)
+            self._has_ended.wait(INTERVAL_S)
+            message = self._agent_id, self._own
+            try:
+                self.outcome = wait_reply(
+                    self._client, "report ddp", message, timeout_s=timeout_s, schema=Outcome | None
+                )
+            except TimeoutError:
+                restarts = self._assignment.attempt < max_restarts
+                self.outcome = silence(self._server, timeout_s)._replace(restarts=restarts)
+            except (OSError, LasgdError) as error:
+                self.outcome = Outcome(1, f"the connection to {self._server} has failed: {error}")
+
 
 ANNOUNCE_AFTER_S = 2.0
 RETRY_INTERVAL_S = 1.0

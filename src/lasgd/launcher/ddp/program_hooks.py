@@ -14,13 +14,13 @@ import time
 from pathlib import Path
 from typing import Any, NoReturn
 
+from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.common.rank_state_file import announce_process
+from lasgd.communication.backend.rank_environment import Launch
 from lasgd.ddp import patching
-from lasgd.ddp.messages import report
-from lasgd.launcher.processes.rank_process import ERROR_FILE, exit_immediately, record_error
-from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.common.import_hooks import after_import
-from lasgd.library.common.rank_state_file import announce_process
-from lasgd.library.communication.backend.launch import Launch
+from lasgd.ddp.notices import report
+from lasgd.ddp.patching import after_import
+from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
 
 INITIALIZED_FILE = "initialized"
 REFUSAL_FILE = "refusal"
@@ -84,7 +84,7 @@ class _ProgramHooks:
         announce_process()
 
         if launch.relay and not dist.is_initialized():  # PyTorch refuses a second call
-            from lasgd.library.communication.backend.initialization import BACKEND, GroupFactory
+            from lasgd.communication.backend.initialization import BACKEND, GroupFactory
 
             timeout = arguments.get("timeout") or dist.default_pg_timeout
             store = GroupFactory(launch, arguments.get("backend"), timeout).store

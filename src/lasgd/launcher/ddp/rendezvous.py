@@ -6,17 +6,19 @@ An attempt succeeds when all machines have succeeded, and fails with the first f
 
 from __future__ import annotations
 
+import hashlib
 import os
+import re
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from lasgd.launcher.ddp.differences import find_differences
-from lasgd.library.common.errors import LasgdError
-from lasgd.library.common.protocol import (
+from lasgd.common.errors import LasgdError, escape_controls
+from lasgd.common.protocol import (
     MAX_TEXT_LENGTH,
     Address,
     Count,
@@ -28,8 +30,59 @@ from lasgd.library.common.protocol import (
     decode_text,
     encode,
 )
-from lasgd.library.communication.network.key_value_service import ReplyCallback, RequestRejected
-from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
+from lasgd.communication.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.system.terminal import portable_path
+
+# Names the parts in which two commands differ. Their values, such as tokens, are never sent.
+
+
+SOURCE_SUFFIXES = (".json", ".py", ".sh", ".toml", ".yaml", ".yml")
+MAX_SOURCE_BYTES = 2**20
+"""Such a file is compared by its content, and may be in different folders. A larger one is data."""
+
+_OPTION = re.compile(r"(--[\w.-]+|-[A-Za-z])=?(.*)", re.DOTALL)
+_ASSIGNMENT = re.compile(r"([\w.+/]+)=(.+)", re.DOTALL)  # as in Hydra
+
+
+def digest_parts(words: Sequence[str], is_module: bool) -> dict[str, str]:
+    """Returns a digest for each option of a command, and for each of its other words."""
+    parts: dict[str, list[bytes]] = {}
+    option = "-m" if is_module else ""
+    expects_value = is_module
+    for index, word in enumerate(words):
+        name = option or f"argument {index}"
+        match = _OPTION.fullmatch(word)
+        if not match and not expects_value:
+            match = _ASSIGNMENT.fullmatch(word)
+        value = word
+        if match:
+            option, value = match.groups()
+            name = option
+        elif not option and word.endswith((".py", ".sh")):
+            name = f"the script {Path(word).name}"
+        elif not option and index == 0:  # systems differ in /usr/bin/python3 and python.exe
+            name = "the program"
+            value = re.sub(r"^python[\d.]*", "python", Path(word).stem)
+        expects_value = not value
+        values = parts.setdefault(escape_controls(name), [])
+        if value:
+            values.append(_content(value, is_module=name == "-m"))
+    return {name: hashlib.sha256(b"\0".join(each)).hexdigest()[:16] for name, each in parts.items()}
+
+
+def _content(value: str, is_module: bool) -> bytes:
+    path = value.replace(".", "/") + ".py" if is_module else value
+    is_source = path.endswith(SOURCE_SUFFIXES) and os.path.isfile(path)
+    if is_source and os.path.getsize(path) <= MAX_SOURCE_BYTES:
+        return Path(path).read_bytes().replace(b"\r\n", b"\n")
+    return os.fsencode(portable_path(value))
+
+
+def find_differences(first: Mapping[str, str], second: Mapping[str, str]) -> list[str]:
+    """Returns the names of the parts that differ between two results of `digest_parts`."""
+    return [name for name in {**first, **second} if first.get(name) != second.get(name)]
+
 
 MAX_MACHINES = 1024
 MAX_LOCAL_RANKS = 256

@@ -10,16 +10,16 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.common.interrupts import signal_handler
+from lasgd.common.protocol import check_protocol
+from lasgd.communication.network.interfaces import configured_interface
 from lasgd.launcher.ddp.agent import Agent, Job, exit_on_signal
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import default_address
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error
-from lasgd.library.common.errors import ConfigurationError, LasgdError
-from lasgd.library.common.protocol import check_protocol
-from lasgd.library.common.signals import signal_handler
-from lasgd.library.communication.network.interfaces import configured_interface
-from lasgd.library.system.host import raise_open_file_limit
-from lasgd.library.system.signals import STOP_SIGNALS
+from lasgd.system.host import raise_open_file_limit
+from lasgd.system.signals import STOP_SIGNALS
 
 EXPLAINED = 3
 """The exit code of an agent that has printed why it cannot take part."""

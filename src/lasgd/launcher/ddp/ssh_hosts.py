@@ -23,7 +23,11 @@ from typing import IO, Any
 
 import msgspec
 
-from lasgd.ddp.messages import report
+from lasgd.common.errors import ConfigurationError
+from lasgd.common.protocol import encode
+from lasgd.communication.network.interfaces import LOOPBACK
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.ddp.notices import report
 from lasgd.launcher.ddp import ssh_agent
 from lasgd.launcher.ddp.agent import FAILURE_GRACE_S, STOP_GRACE_S, Job, stopped
 from lasgd.launcher.ddp.rendezvous import REFUSED, Outcome, Rendezvous
@@ -31,12 +35,8 @@ from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.child import describe_exit
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.supervisor import RankCommand, start_rank
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.common.protocol import encode
-from lasgd.library.communication.network.interfaces import LOOPBACK
-from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
-from lasgd.library.system.host import host_name
-from lasgd.library.system.terminal import read_input
+from lasgd.system.host import host_name
+from lasgd.system.terminal import read_input
 
 SSH_OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=15", "-oRemoteCommand=none")
 SSH_FAILED = 255

@@ -13,20 +13,20 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from lasgd.common.rank_state_file import STATE_FILE
+from lasgd.communication.backend.rank_environment import LAUNCH_VARIABLE, Launch
+from lasgd.communication.network import sockets
+from lasgd.communication.network.interfaces import LOOPBACK
 from lasgd.ddp.patching import bootstrap_variables
 from lasgd.launcher.ddp import program_hooks
 from lasgd.launcher.ddp.rendezvous import REFUSED, Assignment, Outcome
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.child import ChildProcess, wait_stopped
-from lasgd.launcher.processes.command_process import SHELL_SIGNAL_OFFSET
+from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.program_command import ProgramCommand
-from lasgd.launcher.processes.rank_process import read_error
+from lasgd.launcher.processes.rank_main import read_error
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, start_rank
-from lasgd.library.common.rank_state_file import STATE_FILE
-from lasgd.library.communication.backend.launch import LAUNCH_VARIABLE, Launch
-from lasgd.library.communication.network import sockets
-from lasgd.library.communication.network.interfaces import LOOPBACK
-from lasgd.library.system.cpu_cores import usable_cores
+from lasgd.system.host import usable_cores
 
 ROOT_CAUSE_S = 5.0
 """A rank that only blames another one is reported this much later, so that the cause is first."""

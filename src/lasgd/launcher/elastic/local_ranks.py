@@ -10,9 +10,13 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from lasgd.launcher.elastic.lighthouse import Lighthouse, poll_until_signal
-from lasgd.launcher.elastic.machine_link import MachineLink
-from lasgd.launcher.elastic.machine_registry import leader_failure
+from lasgd.common.errors import LasgdError
+from lasgd.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
+from lasgd.communication.network.store_client import StoreClient
+from lasgd.communication.rendezvous.membership_messages import allocate_rank
+from lasgd.core.agreement.timeouts import LEADER_TIMEOUT_S, POLL_INTERVAL_S
+from lasgd.launcher.elastic.hosting import Lighthouse, poll_until_signal
+from lasgd.launcher.elastic.machine_registry import MachineLink, leader_failure
 from lasgd.launcher.elastic.rank_outcomes import (
     MachineResult,
     RankOutcome,
@@ -30,14 +34,9 @@ from lasgd.launcher.processes.supervisor import (
     RankExit,
     SupervisorResult,
 )
-from lasgd.library.common.errors import LasgdError
-from lasgd.library.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
-from lasgd.library.communication.network.store_client import StoreClient
-from lasgd.library.communication.rendezvous.rank_allocation import allocate_rank
-from lasgd.library.core.run_state.timeouts import LEADER_TIMEOUT_S, POLL_INTERVAL_S
-from lasgd.library.system.cpu_cores import usable_cores
-from lasgd.library.system.ports import reserve_port
-from lasgd.library.system.signals import SIGKILL
+from lasgd.system.host import usable_cores
+from lasgd.system.signals import SIGKILL
+from lasgd.system.tcp import reserve_port
 
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""

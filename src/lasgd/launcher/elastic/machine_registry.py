@@ -8,21 +8,24 @@ membership service, the registry is rebuilt after a restart.
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import itertools
 import math
 import os
 import queue
+import threading
 import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from lasgd.library.common.errors import MalformedMessageError
-from lasgd.library.common.protocol import (
+from lasgd.common.errors import LasgdError, MalformedMessageError, PeerError, escape_controls
+from lasgd.common.protocol import (
     MAX_TEXT_LENGTH,
     PROTOCOL_VERSION,
     Count,
@@ -30,14 +33,18 @@ from lasgd.library.common.protocol import (
     RandomId,
     Rank,
     Text,
+    check_protocol,
     decode,
     decode_text,
     encode,
 )
-from lasgd.library.communication.network.key_value_service import ReplyCallback, RequestRejected
-from lasgd.library.communication.rendezvous.membership_messages import MAX_RANKS, Ranks
-from lasgd.library.communication.rendezvous.membership_service import MembershipService
-from lasgd.library.system.host import MAX_HOST_NAME_LENGTH, host_name
+from lasgd.communication.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.communication.network.store_client import StoreClient
+from lasgd.communication.rendezvous.membership_messages import MAX_RANKS, Ranks
+from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.system.host import MAX_HOST_NAME_LENGTH, host_name
 
 MachineState = Literal["running", "finished", "left", "failed", "lost"]
 """Whether a machine has ranks, or else how they have ended. One that stops reporting while running
@@ -340,3 +347,74 @@ class MachineRegistry:
             has_ended=membership.has_ended,
             host_ranks=host_ranks,
         )
+
+
+# Keeps the lighthouse informed about this machine, and learns from it how the run is going.
+
+
+RETRY_INTERVAL_S = 0.5
+DELIVERY_TIMEOUT_S = 5.0
+"""How long the launcher waits for the reply to a change. The background thread then repeats it."""
+
+
+class MachineLink:
+    """Reports to the lighthouse's `MachineRegistry`. A background thread keeps a request open."""
+
+    def __init__(self, invitation: Invitation, connection: str = ""):
+        """Joins the run, which from here on waits for this machine. Raises LasgdError."""
+        place = hashlib.sha256(os.fsencode(f"{host_name()} {os.getcwd()}")).hexdigest()
+        self.report = MachineReport(connection or os.urandom(8).hex(), host_name(), place)
+        self._client = StoreClient(
+            invitation.address, invitation.secret, False, self.report.connection
+        )
+        self._closed = threading.Event()
+        self.is_reachable = True
+        """Whether the latest request has been answered."""
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self.close)
+            try:
+                self.status = self._request(self.report, SILENT_TIMEOUT_S)
+                """The latest reply. Either thread replaces it."""
+            except OSError:
+                raise PeerError(
+                    f"the lighthouse at {invitation.address} is gone. See the output of the first "
+                    "machine's command"
+                ) from None
+            on_error.pop_all()
+        threading.Thread(target=self._follow_run, name="lasgd-machine", daemon=True).start()
+
+    def close(self) -> None:
+        """Closes the connection, which tells the lighthouse that this machine is done with it."""
+        self._closed.set()
+        self._client.close()
+
+    def wait_reported(self, reason: str = "", **fields: Any) -> None:
+        """Changes fields of the report, sends it, and updates `status` and `is_reachable`."""
+        reason = escape_controls(reason)[:MAX_TEXT_LENGTH]
+        self.report = replace(self.report, reason=reason, version=self.report.version + 1, **fields)
+        try:
+            self.status = self._request(self.report, DELIVERY_TIMEOUT_S)
+            self.is_reachable = True
+        except (OSError, LasgdError) as error:
+            self.is_reachable &= isinstance(error, TimeoutError)  # the link may just be slow
+
+    def _follow_run(self) -> None:
+        while not self._closed.wait(POLL_INTERVAL_S if self.is_reachable else RETRY_INTERVAL_S):
+            previous = self.status
+            known_phase = previous.phase if self.is_reachable else None
+            report = replace(self.report, known_phase=known_phase)
+            try:
+                self.status = self._request(report, SILENT_TIMEOUT_S)
+                self.is_reachable = True
+            except (OSError, LasgdError):
+                # A request that was lost in an outage can time out after a later one was answered.
+                if self.status is previous:
+                    self.is_reachable = False
+
+    def _request(self, report: MachineReport, timeout_s: float) -> RunStatus:
+        payload = encode(msgspec.to_builtins(report))
+        status = self._client.request_json(
+            "machine", payload, timeout_s=timeout_s, schema=RunStatus
+        )
+        check_protocol(status.protocol, "the first machine")
+        return status

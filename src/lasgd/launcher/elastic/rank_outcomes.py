@@ -9,11 +9,11 @@ import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from lasgd.common.rank_state_file import INTERRUPTED
+from lasgd.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
 from lasgd.launcher.elastic.machine_registry import MachineState
 from lasgd.launcher.processes.supervisor import RankExit
-from lasgd.library.common.rank_state_file import INTERRUPTED
-from lasgd.library.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
-from lasgd.library.system.signals import CRASH_SIGNALS
+from lasgd.system.signals import CRASH_SIGNALS
 
 TRANSIENT_ERRORS = {
     "PeerError",

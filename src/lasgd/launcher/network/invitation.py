@@ -18,13 +18,13 @@ import sys
 import time
 from typing import NamedTuple
 
+from lasgd.common.errors import ConfigurationError
+from lasgd.common.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
+from lasgd.communication.network.connection import proxy_for, use_proxy_for
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.sockets import format_address, parse_address
 from lasgd.launcher.network.reachability import SYSTEMS, WSL_NAT, UnreachableError, explain
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.common.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
-from lasgd.library.communication.network.proxy import proxy_for, use_proxy_for
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.sockets import format_address, parse_address
-from lasgd.library.system import private_files
+from lasgd.system import files
 
 INVITATION = re.compile(r"lasgd-(?:\d[\w.+]{0,30}-)?([A-Z2-7]{20,})", re.ASCII)
 """It also matches those of earlier versions, which have a number between two hyphens."""
@@ -155,7 +155,7 @@ class Invitation(NamedTuple):
         import zmq
         from zmq.utils.monitor import recv_monitor_message
 
-        from lasgd.library.communication.network.authentication import configure_client
+        from lasgd.communication.network.authentication import configure_client
 
         events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
         handshake_timeout_ms = int(2000 * timeout_s)  # two round trips
@@ -190,7 +190,7 @@ def _ask() -> str:
 def _read_file(path: str, source: str) -> str:
     """Returns the text of a file, unless another user may have put an invitation there."""
     try:
-        if private_files.belongs_to_other_user(path):
+        if files.belongs_to_other_user(path):
             raise ConfigurationError(
                 f"{source} belongs to another user. If that is the run you mean, copy the "
                 "invitation into a file of your own"

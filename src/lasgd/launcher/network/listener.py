@@ -11,22 +11,22 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lasgd.launcher.network.invitation import Invitation
-from lasgd.launcher.network.reachability import WSL_NAT, WSL_NAT_REMEDY, own_system
-from lasgd.launcher.processes.safe_output import print_error, print_line
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.communication.network import sockets
-from lasgd.library.communication.network.interfaces import (
+from lasgd.common.errors import ConfigurationError
+from lasgd.communication.network import sockets
+from lasgd.communication.network.interfaces import (
     configured_interface,
     interfaces,
     is_loopback,
     local_address,
 )
-from lasgd.library.communication.network.secret import Secret
-from lasgd.library.communication.network.store_server import StoreServer, StoreService
-from lasgd.library.system import private_files
-from lasgd.library.system.host import host_name
-from lasgd.library.system.terminal import quote_command
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_server import StoreServer, StoreService
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.launcher.network.reachability import WSL_NAT, WSL_NAT_REMEDY, own_system
+from lasgd.launcher.processes.safe_output import print_error, print_line
+from lasgd.system import files
+from lasgd.system.host import host_name
+from lasgd.system.terminal import quote_command
 
 _ANNOUNCED_ADDRESS = re.compile(r"([\w.-]*|\[[\w:]+\])(?::(\d{1,5}))?")  # HOST or HOST:PORT
 
@@ -131,7 +131,7 @@ class Listener:
 
     def _write_file(self, invitation: Invitation) -> None:
         try:
-            private_files.write(self._file, invitation.encode() + "\n")
+            files.write(self._file, invitation.encode() + "\n")
         except OSError as error:
             raise ConfigurationError(
                 f"cannot write the invitation to {self._file}: {error.strerror}"
@@ -141,7 +141,7 @@ class Listener:
 def _read_stored(path: Path) -> Invitation:
     """Returns the invitation of an earlier start, unless another user may know its secret."""
     try:
-        private_files.read(path, 1)
+        files.read(path, 1)
         return Invitation.read(str(path))
     except (OSError, ValueError, ConfigurationError):
         raise ConfigurationError(

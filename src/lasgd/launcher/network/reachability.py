@@ -10,10 +10,10 @@ import errno
 import ipaddress
 import socket
 
-from lasgd.library.common.errors import PeerError
-from lasgd.library.communication.network.interfaces import local_networks
-from lasgd.library.communication.network.sockets import parse_address
-from lasgd.library.system import host
+from lasgd.common.errors import PeerError
+from lasgd.communication.network.interfaces import local_networks
+from lasgd.communication.network.sockets import parse_address
+from lasgd.system import host
 
 GUIDE = "docs/how-to/windows-and-mac.md"
 

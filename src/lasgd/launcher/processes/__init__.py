@@ -1,5 +1,5 @@
 """Local process management: child processes, signal handling and safe terminal output.
 
-`supervisor` runs the ranks, each as a `child` process whose entry point is `rank_process` for a
-Python program or `command_process` for any other command.
+`supervisor` runs the ranks, each as a `child` process whose entry point is `rank_main` for a
+Python program or `command_main` for any other command.
 """

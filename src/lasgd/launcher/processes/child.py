@@ -14,11 +14,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from lasgd.library.common.errors import LasgdError
-from lasgd.library.common.signals import signal_handler
-from lasgd.library.core.run_state.timeouts import POLL_INTERVAL_S
-from lasgd.library.system.process_groups import ProcessGroup
-from lasgd.library.system.signals import SIGKILL, signal_name
+from lasgd.common.errors import LasgdError
+from lasgd.common.interrupts import signal_handler
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.system.process_trees import ProcessGroup
+from lasgd.system.signals import SIGKILL, signal_name
 
 
 class ChildProcess(ProcessGroup):

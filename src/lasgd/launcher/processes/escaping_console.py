@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 from rich.segment import Segment
 
-from lasgd.library.common.errors import escape_controls
+from lasgd.common.errors import escape_controls
 
 
 class EscapingConsole(Console):

@@ -8,11 +8,11 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from lasgd.library.common.errors import ConfigurationError
-from lasgd.library.system.files import is_executable
+from lasgd.common.errors import ConfigurationError
+from lasgd.system.files import is_executable
 
-_RANK_PROCESS = "lasgd.launcher.processes.rank_process"
-_COMMAND_PROCESS = "lasgd.launcher.processes.command_process"
+_RANK_PROCESS = "lasgd.launcher.processes.rank_main"
+_COMMAND_PROCESS = "lasgd.launcher.processes.command_main"
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from lasgd.library.common.errors import LasgdError, escape_controls
-from lasgd.library.system.terminal import is_broken_pipe
+from lasgd.common.errors import LasgdError, escape_controls
+from lasgd.system.terminal import is_broken_pipe
 
 
 class FailSafeStream:

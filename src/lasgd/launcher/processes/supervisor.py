@@ -16,23 +16,23 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import lasgd.library.common.errors
+import lasgd.common.errors
+from lasgd.common.interrupts import InterruptCounter, signal_handler
+from lasgd.common.rank_state_file import INTERRUPTED, STATE_FILE, pid_file
 from lasgd.launcher.processes.child import (
     POLL_INTERVAL_S,
     ChildProcess,
     describe_exit,
     wait_stopped,
 )
-from lasgd.launcher.processes.rank_process import (
+from lasgd.launcher.processes.rank_main import (
     ERROR_FILE,
     SUPERVISOR_PID_VARIABLE,
     RankErrorReport,
     read_error,
 )
-from lasgd.library.common.rank_state_file import INTERRUPTED, STATE_FILE, pid_file
-from lasgd.library.common.signals import InterruptCounter, signal_handler
-from lasgd.library.system import files
-from lasgd.library.system.signals import SIGKILL, STOP_SIGNALS, block_sigint, return_code
+from lasgd.system import files
+from lasgd.system.signals import SIGKILL, STOP_SIGNALS, block_sigint, return_code
 
 GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL."""
@@ -68,7 +68,7 @@ class RankExit:
     @property
     def is_lasgd_error(self) -> bool:
         """Whether lasgd raised the exception, whose message then needs no traceback."""
-        return self.error is not None and hasattr(lasgd.library.common.errors, self.error.kind)
+        return self.error is not None and hasattr(lasgd.common.errors, self.error.kind)
 
     @property
     def description(self) -> str:

@@ -5,5 +5,5 @@ modules follow an image from the disk to the model:
 
 1. archive.py unpacks a tar archive.
 2. images.py lists and reads the files.
-3. preprocessing.py and augment.py transform the pixels, with seeds from seeds.py.
+3. preprocessing.py and augment.py transform the pixels.
 """

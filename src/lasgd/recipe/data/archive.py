@@ -12,8 +12,8 @@ from pathlib import Path
 import filelock
 
 from lasgd import DataError
-from lasgd.library.system import files
-from lasgd.library.system.private_files import cache_folder
+from lasgd.system import files
+from lasgd.system.files import cache_folder
 
 
 def unpack_cached(archive: Path) -> Path:

@@ -16,13 +16,13 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 import lasgd
-from lasgd.library.common import devices
-from lasgd.library.system.host import WORKER_START_METHOD
-from lasgd.library.system.process_groups import isolate_worker
-from lasgd.recipe.data import augment, seeds
+from lasgd.common import devices
+from lasgd.recipe.data import augment
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import Images, format_names
 from lasgd.recipe.data.preprocessing import Preprocessing
+from lasgd.system.host import WORKER_START_METHOD
+from lasgd.system.process_trees import isolate_worker
 
 MAX_CONSECUTIVE_UNREADABLE = 100
 
@@ -82,7 +82,7 @@ class TrainingImages(Dataset[Batch]):
     def batch(self, epoch: int, indices: Sequence[int]) -> Batch:
         """Returns the images at `indices`, which are the same whichever rank loads them."""
         data = self._data
-        seed = seeds.derive_seed(seeds.AUGMENTATION, self._seed, epoch, indices[0])
+        seed = augment.derive_seed(augment.AUGMENTATION, self._seed, epoch, indices[0])
         with augment.seeded_rng(seed):
             return _load(data, data.train, self._transform(), MAX_CONSECUTIVE_UNREADABLE, indices)
 

@@ -15,8 +15,8 @@ from typing import Any, Literal
 import numpy as np
 
 from lasgd import DataError
-from lasgd.library.common.errors import format_count
-from lasgd.recipe.data import archive, seeds
+from lasgd.common.errors import format_count
+from lasgd.recipe.data import archive, augment
 from lasgd.recipe.data.augment import Augmentation
 from lasgd.recipe.data.images import (
     ImageArrays,
@@ -263,7 +263,7 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
     for label in np.unique(labels).tolist():
         members = np.flatnonzero(labels == label)
         if len(members) > 1:
-            order = seeds.permutation(len(members), seeds.SPLIT, label)
+            order = augment.permutation(len(members), augment.SPLIT, label)
             count = max(1, round(share * len(members)))
             is_held_out[members[order[:count]]] = True
     return is_held_out

@@ -1,0 +1,198 @@
+"""LASGD: local steps that never wait, with an all-reduce of all replicas in the background.
+
+Source: T. Avidor, N. Tal Israel, "Locally Asynchronous Stochastic Gradient Descent for
+Decentralised Deep Learning", arXiv 2203.13085 (2022).
+
+Every rank runs two coroutines at the same time. `compute` trains on the training thread:
+
+    local step   x_i <- optimizer(x_i, g_i)
+    merge        x_i <- x_i + r_i ;  r_i <- 0     at the step boundary, between two local steps
+    hand over    copy the part of x_i that is averaged next
+
+`communicate` averages on a background thread, the communicator. The model is cut into slices, the
+fragments. A round averages one of them, and a cycle is one round for each:
+
+    snapshot     s_i = x_i + r_i                  from the copy, when a round begins
+    average      m   = sum_j w_j s_j / sum_j w_j  all-reduce, while local steps continue
+    correct      r_i <- r_i + (m - s_i)           when m arrives
+
+The correction is a difference, so it preserves the local steps taken during the round. The
+weighted corrections of a round sum to zero, so they do not move the mean of the x_i + r_i.
+
+    x_i     the parameters of rank i's model      `replica`
+    r_i     the residual: pending corrections     `replica`
+    s_i     the snapshot                          `sent.values`
+    m       the mean                              `outcome.values`
+    m'      the previous mean of the fragment     `replica.latest_mean`
+    w_i     rank i's weight: its relative speed   `sent.weight`
+
+Only the abstract of the paper is available to us, so the rule above is our reading of it. The
+weights, outer momentum, the boost, compression, external writes and recovery are our additions.
+Each is described below where it is used, and in detail in docs/explanation/algorithms.md.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from lasgd.common.errors import ConfigurationError
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.collectives.requests import (
+    AllReduceMean,
+    ComputeGradient,
+    FailedResponse,
+    Requests,
+    StepOptimizer,
+    StopResponse,
+    WaitNextRound,
+)
+from lasgd.core.model.replica import Replica
+from lasgd.core.subroutines import background_final_average, weighted_by_speed
+from lasgd.core.update_rule.outer_momentum import BoostStrength, boost_strength
+
+MAX_BOOST = 10
+
+
+@dataclass(frozen=True)
+class AlgorithmSettings:
+    """The settings of LASGD.
+
+    Both move the mean, equally on all ranks:
+
+    - Outer momentum adds beta (m - m') to the correction. It replaces most of the local momentum,
+      which would amplify one rank's noise before it is averaged. Source: J. Wang, V. Tantia,
+      N. Ballas, M. Rabbat, "SlowMo", arXiv 1910.00643 (2020).
+    - The boost adds kappa whitened(m - m') to both m and m' before the correction. Whitening
+      equalizes the singular values of a weight matrix's update, so the boost lengthens the step of
+      the mean in the directions in which it has moved little
+      (core/update_rule/boost_preconditioner.py).
+
+    The defaults give the plain update rule. `lasgd.attach` derives other values from the optimizer:
+    it splits a momentum of 0.9 into 0.8 outer and 0.5 local momentum, and from five ranks on it
+    replaces the local momentum of SGD with the boost.
+    """
+
+    outer_momentum: float = 0.0  # beta, 0 to below 1
+    boost: BoostStrength = 0.0  # kappa, 0 to MAX_BOOST, or "auto" to follow the number of ranks
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.outer_momentum < 1:
+            raise ConfigurationError(
+                f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}"
+            )
+        is_in_range = isinstance(self.boost, int | float) and 0 <= self.boost <= MAX_BOOST
+        if self.boost != "auto" and not is_in_range:
+            raise ConfigurationError(
+                f"boost should be 'auto' or a number from 0 to {MAX_BOOST}, got {self.boost!r}"
+            )
+
+    @property
+    def keeps_mean(self) -> bool:
+        """Whether replicas must store the previous mean m', for outer momentum or the boost."""
+        # Without outer momentum, "auto" means no boost.
+        return self.outer_momentum > 0 or self.boost not in (0, "auto")
+
+
+def compute(replica: Replica, run_state: SharedRunState) -> Requests:
+    """Takes local steps on the training thread, without waiting for rounds.
+
+    The loop has no end of its own. The driver stops resuming it when training is over.
+    """
+    # The communicator never reads the model, which may be in the middle of a step. It reads copies.
+    replica.hand_over_all()
+    while True:
+        yield ComputeGradient()
+        yield StepOptimizer()
+        # This is the step boundary. If the communicator is using the residual right now, both calls
+        # leave their work to the next boundary.
+        replica.merge()
+        replica.hand_over()
+
+
+def communicate(
+    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
+) -> Requests:
+    """Runs rounds in the background until the run ends, and then makes all replicas identical."""
+    # `run_state` holds the schedule that the ranks have agreed on: the time and kind of the next
+    # round, and the end. All ranks therefore take the same branch in every round, and their
+    # all-reduces match.
+    while run_state.end is None:
+        response = yield WaitNextRound(run_state.pause_s)
+        if isinstance(response, StopResponse):
+            return
+
+        if run_state.scales.are_outdated:  # which is rare
+            yield from agree_on_scales(replica, run_state)
+        else:
+            yield from average_fragment(replica, run_state, settings)
+
+    yield from background_final_average(replica, run_state)
+
+
+def average_fragment(
+    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
+) -> Requests:
+    """Runs one round on the next fragment: snapshot, average and correct."""
+    fragment = replica.next_fragment()
+
+    # Outer momentum would also amplify the masks or clamps that a script keeps applying.
+    momentum = 0.0 if run_state.writes.are_recurring else settings.outer_momentum
+
+    # This does not wait for a new copy, so a straggler delays no round. It sends an older copy or
+    # m' instead, which is safe because the correction is relative to what was sent. A rank that has
+    # diverged sends weight 0, and recovers from the other ranks' mean.
+    exponents = run_state.scales.exponents
+    sent = replica.snapshot_of_copy(fragment, momentum, exponents)
+    sent = weighted_by_speed(sent, replica, run_state)
+    # With outer momentum, sparse rounds discard the fraction `decay` of the unsent progress.
+    if any(beta for _, beta in sent.momenta):
+        sent = replace(sent, decay=run_state.round_format.decay)
+
+    # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
+    # sent. A sparse round has no boost, and multiplies the update of m by a gain of at least
+    # 1 / (1 - beta) instead of adding outer momentum (core/collectives/compressed_all_reduce.py).
+    outcome = yield AllReduceMean(sent)
+    if isinstance(outcome, FailedResponse):
+        # Nothing is lost, because the local steps are still in x_i. The next WaitNextRound either
+        # continues with the remaining ranks or stops this coroutine.
+        return
+
+    # The all-reduce also carries the status of every rank. It is read first, because the correction
+    # depends on which ranks are joining and which have sent new weights.
+    run_state.agree(outcome)
+
+    # r_i <- r_i + (m - s_i) + beta / p (m - m'), where p is `updating_share`: the fraction of the
+    # contributing ranks that sent an update. Only they add that term, so its mean has beta.
+    replica.correct(
+        fragment,
+        sent,
+        outcome,
+        momentum=momentum,
+        boost=_current_boost(run_state, settings),
+        updating_share=run_state.round_format.updating_share,
+    )
+
+    # After a script has written to x_i, as by loading weights, all ranks take the leader's values
+    # (core/model/external_writes.py).
+    if run_state.writes.leader is not None:
+        replica.writes.resolve(run_state.writes)
+
+
+def agree_on_scales(replica: Replica, run_state: SharedRunState) -> Requests:
+    """Runs a round that finds the parameters whose updates compression would otherwise lose."""
+    outcome = yield AllReduceMean(replica.scales.contribution(replica.layout))
+    run_state.agree(outcome)
+    if not isinstance(outcome, FailedResponse):
+        run_state.scales.record(outcome.values, replica.layout.slot_names)
+
+
+def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
+    """Returns kappa for the current members of the run."""
+    if run_state.writes.are_recurring:
+        return 0.0
+    if run_state.membership.some_lack_mean:
+        # The boost must be equal on all ranks, and a joining rank lacks its statistics. A strength
+        # of 0 resets them everywhere, so they need not be transferred.
+        return 0.0
+    ranks = run_state.speeds.effective_ranks(run_state.members)
+    return boost_strength(settings.boost, ranks, settings.outer_momentum)

@@ -1,0 +1,299 @@
+"""Looks up training algorithms by name and describes the capabilities of each."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from typing import Any, Literal
+
+from lasgd.algorithms import lasgd
+from lasgd.algorithms.baselines import (
+    ad_psgd,
+    cocod_sgd,
+    d_psgd,
+    diloco,
+    easgd,
+    independent,
+    local_sgd,
+    osgp,
+    overlap_local_sgd,
+    parameter_server,
+    post_local_sgd,
+    sgp,
+    sparseloco,
+    sync_sgd,
+)
+from lasgd.common.errors import ConfigurationError, unknown_name_error
+from lasgd.core import subroutines
+from lasgd.core.collectives.controller import MIN_SPARSE_ELEMENTS
+from lasgd.core.collectives.requests import Requests
+from lasgd.core.update_rule.outer_momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
+
+CoroutineFactory = Callable[..., Requests]
+"""Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are
+already bound."""
+
+MAX_MOMENTUM_GAIN = 40.0
+"""The maximum factor by which local and outer momentum together may amplify a gradient. Momentum
+0.9 gives 10; combined with outer momentum 0.8 it gives 50, which is almost certainly a mistake."""
+
+
+@dataclass(frozen=True)
+class Algorithm:
+    """A training algorithm: the coroutines that each rank runs, and what they support."""
+
+    name: str
+    compute: CoroutineFactory
+    """The coroutine that runs on the training thread."""
+    communicate: CoroutineFactory | None = None
+    """The coroutine that runs all-reduces in the background, if any."""
+    exchange: CoroutineFactory | None = None
+    """The coroutine that handles point-to-point messages in the background, if any."""
+    settings: Any = None
+    """The algorithm's own settings, a frozen dataclass; None if it has none."""
+    shares_run_state: bool = True
+    """True if ranks share progress through the round header and finish together. Otherwise each
+    stops by itself."""
+    supports_fragments: bool = False
+    """True if the model can be averaged one fragment per round. Otherwise it is always averaged
+    whole."""
+    supports_compression: bool = False
+    """True if rounds may use a compressed wire format, because the algorithm feeds the compression
+    error back."""
+    supports_outer_momentum: bool = False
+    """True if some of the optimizer's momentum can be converted to outer momentum
+    (core/update_rule/outer_momentum.py)."""
+    supports_uneven_steps: bool = True
+    """True if a rank may take fewer local steps than the others and still finish with them."""
+    must_run_after_leaving: bool = True
+    """True if `compute` must keep running after this rank's training loop ends, because other ranks
+    wait for it."""
+    supports_elastic: bool = False
+    """True if ranks may join and leave between rounds."""
+    averages_gradients: bool = False
+    """True if every step waits for the mean gradient, which DDP may compute during the backward
+    pass."""
+    uses_p2p: bool = False
+    """True if ranks exchange updates point-to-point, and all-reduce only the header and the final
+    average."""
+
+    def fragments(self, requested: int | Literal["auto"], elements: int) -> int:
+        """Returns the number of fragments for a model with so many averaged `elements`."""
+        if not self.supports_fragments:
+            return 1
+        if requested != "auto":
+            return requested
+        # Fragments save memory and make sparse rounds cheaper. A tiny model needs neither.
+        if self.keeps_mean or elements >= MIN_SPARSE_ELEMENTS:
+            return MIN_FRAGMENTS
+        return 1
+
+    def steps_per_round(self, requested: float | Literal["auto"]) -> float | Literal["auto"]:
+        """Returns the pace of rounds. Only algorithms with fragments adapt it to their cost."""
+        if requested == "auto" and not self.supports_fragments:
+            return 1.0
+        return requested
+
+    def wire(self, requested: str) -> str:
+        """Returns the `requested` wire format. Without compression, "auto" means "fp32".
+
+        Raises ConfigurationError if a compressed format is requested but not supported.
+        """
+        if self.supports_compression:
+            return requested
+        if requested not in ("fp32", "auto"):
+            capable = [name for name in names() if _ALGORITHMS[name].supports_compression]
+            supported = ", ".join(capable)
+            raise ConfigurationError(
+                f"wire format {requested}: {self.name} has no error feedback for quantization. The "
+                f"format is for {supported}; omit it, or in a comparison set it per entry, as in "
+                f"{supported}:wire={requested}"
+            )
+        return "fp32"
+
+    def check_momentum(self, momentum: float) -> None:
+        """Raises ConfigurationError if local and outer momentum together are too strong.
+
+        A local `momentum` of up to MAX_LOCAL_MOMENTUM, which splitting the user's momentum
+        produces, is always allowed.
+        """
+        outer = self.outer_momentum
+        if not MAX_LOCAL_MOMENTUM < momentum < 1 or outer == 0:
+            return
+        gain = 1 / ((1 - momentum) * (1 - outer))
+        if gain > MAX_MOMENTUM_GAIN:
+            raise ConfigurationError(
+                f"momentum {momentum:g} of the optimizer and outer momentum {outer:g} of the mean "
+                f"multiply: a gradient would move the mean {gain:.0f} times as far (limit "
+                f"{MAX_MOMENTUM_GAIN:g}). Use an optimizer without momentum at the same learning "
+                "rate, or lower one of the two"
+            )
+
+    @property
+    def keeps_mean(self) -> bool:
+        """True if replicas must store the latest mean, for outer momentum or the boost."""
+        return getattr(self.settings, "keeps_mean", False)
+
+    @property
+    def outer_momentum(self) -> float:
+        """The momentum that corrections apply to the mean of the replicas."""
+        if not self.keeps_mean:
+            # DiLoCo has a setting of the same name, but applies it in its own outer step.
+            return 0.0
+        return self.settings.outer_momentum
+
+    @property
+    def boost(self) -> BoostStrength:
+        """The configured strength of the boost (see lasgd.py); 0 if there is none."""
+        return getattr(self.settings, "boost", 0.0)
+
+    @property
+    def is_synchronous(self) -> bool:
+        """True if no update is asynchronous, so the speed of ranks and links changes no result."""
+        if self.exchange is not None:
+            return False
+        # The background rounds of a point-to-point algorithm carry only the header.
+        return self.communicate is None or self.uses_p2p
+
+
+def _p2p_algorithm(module: Any) -> Algorithm:
+    """Builds the `Algorithm` description for the module of a point-to-point algorithm."""
+    exchange = getattr(module, "exchange", None)
+    return Algorithm(
+        name=module.__name__.rpartition(".")[2],
+        compute=module.compute,
+        communicate=subroutines.header_rounds,
+        exchange=exchange,
+        settings=module.AlgorithmSettings(),
+        # Without `exchange`, the neighbours wait for the messages that `compute` sends.
+        must_run_after_leaving=exchange is None,
+        uses_p2p=True,
+    )
+
+
+_ALGORITHMS = {
+    algorithm.name: algorithm
+    for algorithm in (
+        Algorithm(
+            "lasgd",
+            lasgd.compute,
+            lasgd.communicate,
+            settings=lasgd.AlgorithmSettings(),
+            supports_fragments=True,
+            supports_compression=True,
+            supports_outer_momentum=True,
+            supports_elastic=True,
+            must_run_after_leaving=False,
+        ),
+        Algorithm(
+            # As in the paper: the whole model in fp32, without outer momentum or the boost.
+            "plain_lasgd",
+            lasgd.compute,
+            partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),
+            supports_elastic=True,
+            must_run_after_leaving=False,
+        ),
+        Algorithm("local_sgd", local_sgd.compute),
+        Algorithm(
+            "sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True
+        ),
+        Algorithm(
+            "post_local_sgd",
+            post_local_sgd.compute,
+            settings=post_local_sgd.AlgorithmSettings(),
+            supports_uneven_steps=False,
+        ),
+        Algorithm("diloco", diloco.compute, settings=diloco.AlgorithmSettings()),
+        Algorithm(
+            "sparseloco", sparseloco.compute, settings=sparseloco.AlgorithmSettings(), uses_p2p=True
+        ),
+        Algorithm(
+            "overlap_local_sgd",
+            overlap_local_sgd.compute,
+            settings=overlap_local_sgd.AlgorithmSettings(),
+        ),
+        Algorithm("cocod_sgd", cocod_sgd.compute),
+        _p2p_algorithm(d_psgd),
+        _p2p_algorithm(sgp),
+        _p2p_algorithm(osgp),
+        _p2p_algorithm(ad_psgd),
+        _p2p_algorithm(parameter_server),
+        _p2p_algorithm(easgd),
+        Algorithm(
+            "independent",
+            independent.compute,
+            independent.communicate,
+            shares_run_state=False,
+            must_run_after_leaving=False,
+        ),
+    )
+}
+
+
+def add(algorithm: Algorithm) -> None:
+    """Registers a custom `algorithm` for `--algorithm` and `attach` in this process.
+
+    Raises ConfigurationError if its name is in use.
+    """
+    if algorithm.name in _ALGORITHMS:
+        raise ConfigurationError(
+            f"there is an algorithm {algorithm.name!r} already; give yours another name"
+        )
+    _ALGORITHMS[algorithm.name] = algorithm
+
+
+def names() -> tuple[str, ...]:
+    """Returns the names of all registered algorithms."""
+    return tuple(_ALGORITHMS)
+
+
+def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
+    """Returns the algorithm `name`, with `settings` in place of its defaults.
+
+    Raises ConfigurationError for unknown names, with the nearest known one, and for settings of
+    other algorithms.
+    """
+    if not isinstance(name, str) or name not in _ALGORITHMS:
+        raise unknown_name_error("algorithm", name, _ALGORITHMS)
+    algorithm = _ALGORITHMS[name]
+    overrides = dict(settings or {})
+    for setting in overrides:
+        _check_setting(name, setting)
+    if algorithm.settings is None:
+        return algorithm
+    return _with_settings(algorithm, replace(algorithm.settings, **overrides))
+
+
+def default_settings(name: str) -> dict[str, Any]:
+    """Returns the algorithm's own settings with their defaults."""
+    settings: Any = _ALGORITHMS[name].settings
+    if settings is None:
+        return {}
+    return asdict(settings)
+
+
+def _check_setting(name: str, setting: str) -> None:
+    """Raises ConfigurationError unless `setting` belongs to the algorithm `name`."""
+    if setting in default_settings(name):
+        return
+    owners = [other for other in _ALGORITHMS if setting in default_settings(other)]
+    if owners:
+        raise ConfigurationError(
+            f"{setting} is not a setting of {name}, but of {', '.join(owners)}; leave it out"
+        )
+    all_settings = set()
+    for other in _ALGORITHMS:
+        all_settings.update(default_settings(other))
+    raise unknown_name_error(f"setting of {name}", setting, all_settings)
+
+
+def _with_settings(algorithm: Algorithm, settings: Any) -> Algorithm:
+    """Returns a copy of `algorithm` that passes `settings` to the coroutines that take them."""
+    bound: dict[str, Any] = {}
+    for role in ("compute", "communicate", "exchange"):
+        factory = getattr(algorithm, role)
+        if factory is not None and "settings" in inspect.signature(factory).parameters:
+            bound[role] = partial(factory, settings=settings)
+    return replace(algorithm, **bound, settings=settings)

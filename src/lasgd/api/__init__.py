@@ -1,0 +1,7 @@
+"""The entry points for a training loop of your own.
+
+attach          `lasgd.attach` and `lasgd.connect`
+arguments       validates the arguments of `attach`
+planning        derives the plan of a run from those arguments, equally on all ranks
+launcher_link   reports to `lasgd run`, and leaves the run on SIGTERM or Ctrl-C
+"""

@@ -1,0 +1,173 @@
+"""Derives the plan of a run from the arguments of `attach`, and checks that all ranks share it."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Any, Literal
+
+from lasgd.algorithms import registry
+from lasgd.common.protocol import PROTOCOL_VERSION, Amount, decode, decode_all, encode
+from lasgd.common.torch_distributed import gloo_build
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.config import check_budget
+from lasgd.core.status.rank_counters import SHARED_STATISTICS
+from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.core.update_rule.outer_momentum import (
+    MIN_FRAGMENTS,
+    check_momentum,
+    default_outer_settings,
+    groups_with_rules,
+    has_low_precision,
+    with_precisions,
+)
+from lasgd.runtime.membership.initial_sync import wait_initial_sync
+from lasgd.runtime.nodes.role import Role
+from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
+from lasgd.runtime.run_plan import RunArguments, RunPlan
+from lasgd.storage.run_files import RunFiles
+
+_Adaptation = tuple[dict[str, Amount | Literal["auto"]], list[bool]]
+"""The derived settings of the algorithm, and `RunPlan.low_precision`."""
+
+
+def wait_plan(arguments: RunArguments, role: Role, group: RankGroup, files: RunFiles) -> RunPlan:
+    """Decides which tensors are averaged, and with which outer momentum. Collective."""
+    batch_size = role.wait_batch_size(arguments.batch_size)
+    algorithm = arguments.algorithm
+    # Only lasgd on a lone rank can add parameters later. Otherwise the layout has all parameters
+    # that might be trained.
+    optimized = None
+    if algorithm.supports_fragments and role.is_alone:
+        optimized = optimizer_parameters(arguments.optimizers)
+    layout = FlatLayout(role.averaged, optimized)
+
+    can_adapt = algorithm.supports_outer_momentum and group.planned_world_size > 1
+    adapts_steps = arguments.adapt_steps and can_adapt
+    if not adapts_steps:
+        momenta = [param_group.get("momentum", 0.0) for param_group in arguments.param_groups]
+        algorithm.check_momentum(max(momenta, default=0))
+    adaptation = None
+    if role.is_member:
+        adaptation = _wait_adaptation(arguments, group, layout, adapts_steps)
+    derived, low_precision = role.wait_first("momentum", adaptation)
+    if adapts_steps:
+        given = arguments.config.algorithm_settings or {}
+        algorithm = registry.find(algorithm.name, {**derived, **given})
+
+    return RunPlan(
+        **vars(replace(arguments, algorithm=algorithm, batch_size=batch_size)),
+        role=role,
+        group=group,
+        layout=layout,
+        adapts_steps=adapts_steps,
+        low_precision=low_precision,
+        warn=files.warn,
+        has_other_saver=files.is_recorded,
+    )
+
+
+def shared_settings(plan: RunPlan) -> dict[str, Any]:
+    """Returns the settings that must be equal on all ranks."""
+    config = plan.config
+    algorithm_settings = {}
+    if plan.algorithm.settings is not None:
+        algorithm_settings = asdict(plan.algorithm.settings)
+    return {
+        "samples": plan.samples,
+        "seconds": plan.seconds,
+        "wire": config.wire,
+        "steps_per_round": config.steps_per_round,
+        "the version of the lasgd protocol": PROTOCOL_VERSION,
+        "algorithm": plan.algorithm.name,
+        "fragments": config.fragments,
+        "ddp": config.ddp,
+        "transport": config.transport if isinstance(config.transport, str) else "custom",
+        "algorithm_settings": algorithm_settings,
+        "adapt_steps": plan.adapt_steps,
+        **(config.must_match or {}),
+        "weighting": plan.weighting,
+    }
+
+
+def wait_synchronized(plan: RunPlan, files: RunFiles) -> Mapping[int, int]:
+    """Compares the settings and models of all ranks, and gives them the same weights. Collective.
+
+    If a rank has a checkpoint, all get that instead. Returns the samples per step of each initial
+    member. Raises ConfigurationError if the ranks differ, and PeerError.
+    """
+    role = plan.role
+    group = plan.group
+    if not role.is_member:  # it gets the weights from its leader
+        batch_sizes = dict.fromkeys(group.members, plan.batch_size)
+        role.wait_members(group)
+        return batch_sizes
+
+    settings = shared_settings(plan)
+    settings["run"] = files.kind
+    settings["the statistics in lasgd's status header"] = ", ".join(SHARED_STATISTICS)
+    if plan.config.transport == "gloo":  # a joining rank must fail before it is admitted
+        settings["the system and the release of Gloo"] = gloo_build()
+    batch_sizes = wait_initial_sync(
+        group,
+        settings,
+        plan.batch_size,
+        role.averaged,
+        plan.layout,
+        plan.config.start_timeout_s,
+        has_checkpoint=files.has_checkpoint(),
+        wait_checkpoint=lambda: files.wait_checkpoint(plan),
+        repeat_previous=lambda: group.wait_exchange(
+            "precisions", encode(plan.low_precision), plan.config.start_timeout_s
+        ),
+    )
+    role.wait_members(group)  # a lost rank may have changed the members
+    if plan.samples is not None:
+        smallest_batch = min(batch_sizes.values())
+        check_budget(f"samples: {plan.samples:,}", plan.samples, group.world_size, smallest_batch)
+    return batch_sizes
+
+
+def _wait_adaptation(
+    arguments: RunArguments, group: RankGroup, layout: FlatLayout, adapts_steps: bool
+) -> _Adaptation:
+    """Returns the outer momentum and the boost with which the run starts. Collective."""
+    own = [has_low_precision(param_group) for param_group in arguments.param_groups]
+    timeout_s = arguments.config.start_timeout_s
+
+    def exchange() -> list[list[bool]]:
+        if group.is_joining:
+            return [own]
+        payloads = group.wait_exchange("precisions", encode(own), timeout_s)
+        return decode_all(payloads, group.members, "its precisions", schema=list[bool])
+
+    rows = group.wait_retrying(exchange, timeout_s)
+    low_precision = [any(column) for column in itertools.zip_longest(*rows)]
+    settings = {}
+    if adapts_steps:
+        settings = _derive_settings(arguments, group.planned_world_size, layout, low_precision)
+    # A joining rank has derived other values, from another world size or from a later point of a
+    # schedule, and takes those of the initial members instead.
+    if initial := group.rendezvous.share_startup_value("outer", encode([settings, low_precision])):
+        return decode(initial, "the lighthouse", "the outer momentum", schema=_Adaptation)
+    return settings, low_precision
+
+
+def _derive_settings(
+    arguments: RunArguments, world_size: int, layout: FlatLayout, low_precision: Sequence[bool]
+) -> dict[str, Any]:
+    """Returns the outer momentum and the boost that suit the optimizers.
+
+    Raises ConfigurationError if the combination of local and outer momentum is unstable.
+    """
+    param_groups = with_precisions(groups_with_rules(arguments.optimizers), low_precision)
+    given = arguments.config.algorithm_settings
+    fragments = len(layout.cut(MIN_FRAGMENTS))
+    if fragments == MIN_FRAGMENTS:  # a very small model has fewer than outer momentum needs
+        fragments = arguments.config.fragments
+    settings = default_outer_settings(param_groups, world_size, fragments, given)
+    algorithm = registry.find(arguments.algorithm.name, settings)
+    if "outer_momentum" in (given or {}):  # otherwise each parameter group limits its own
+        check_momentum(param_groups, algorithm.outer_momentum)
+    return asdict(algorithm.settings)

@@ -1,0 +1,49 @@
+"""What this build of PyTorch offers of `torch.distributed`.
+
+Some builds have none of it, such as ROCm's for Windows. There `torch.distributed` can be imported,
+but it has only `is_available`. Other modules may therefore use its names in annotations and in
+functions, but not while they are imported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+import torch
+import torch.distributed as dist
+
+from lasgd.common.errors import ConfigurationError
+from lasgd.system import host
+
+
+def has_default_group() -> bool:
+    """Returns whether the script has called `init_process_group`."""
+    return dist.is_available() and dist.is_initialized()
+
+
+def count_default_collectives() -> int:
+    """Returns how many collectives a default group of several ranks has begun, or 0 if unknown."""
+    if has_default_group() and dist.get_world_size() > 1:
+        with contextlib.suppress(AttributeError, RuntimeError):  # not every backend counts them
+            return dist.group.WORLD._get_sequence_number_for_group()  # type: ignore[union-attr]
+    return 0
+
+
+def gloo_build() -> str:
+    """Returns the system and the release of PyTorch, such as "Linux 2.13", or "" without Gloo.
+
+    Gloo does not connect different systems, and its protocol may change between releases.
+    """
+    if dist.is_available() and dist.is_gloo_available():
+        major, minor, *_ = torch.__version__.split(".")
+        return f"{host.NAME} {major}.{minor}"
+    return ""
+
+
+def require_gloo(feature: str, remedy: str) -> None:
+    """Raises ConfigurationError if this build lacks what `feature` needs."""
+    if not gloo_build():
+        raise ConfigurationError(
+            f"{feature} needs torch.distributed with Gloo, which this build of PyTorch "
+            f"({torch.__version__}) does not have. {remedy}"
+        )

@@ -1,0 +1,174 @@
+"""Connects the ranks of a program, and chooses the backend of each of its process groups."""
+
+from __future__ import annotations
+
+import multiprocessing.util
+import os
+import re
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from lasgd.common import devices
+from lasgd.common.errors import ConfigurationError
+from lasgd.common.protocol import decode_all, encode
+from lasgd.communication.backend.collectives import END_CHANNEL, Members
+from lasgd.communication.backend.process_group import BACKEND, EncryptedProcessGroup
+from lasgd.communication.backend.rank_environment import Launch
+from lasgd.communication.network.interfaces import LOOPBACK
+from lasgd.communication.network.messenger import Contact
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_client import StoreClient
+from lasgd.communication.transport.selection import create_messenger
+
+# The store of a program's process groups, which the first machine's launcher serves.
+
+
+_BACKEND_KEY = re.compile("//(cpu|cuda|xpu)//")
+"""PyTorch gives this prefix to the keys with which Gloo or NCCL open their own connections."""
+
+
+class EncryptedStore(dist.Store):
+    """A `torch.distributed.Store` whose methods raise DistStoreError after its timeout.
+
+    Keep a Python reference to it for as long as C++ code may use it.
+    """
+
+    timeout: timedelta
+
+    def __init__(self, client: StoreClient, prefix: str, timeout: timedelta):
+        super().__init__()
+        self._client = client
+        self._prefix = prefix
+        self.set_timeout(timeout)
+
+    def set(self, key: str, value: str | bytes) -> None:
+        """Sets the key's value."""
+        self._request("set", key, value)
+
+    def get(self, key: str) -> bytes:
+        """Waits until the key exists, and returns its value."""
+        return self._request("get", key)
+
+    def add(self, key: str, value: int) -> int:
+        """Adds to a counter that begins at 0, and returns the sum."""
+        return int(self._request("add", key, str(value)))
+
+    def compare_set(self, key: str, expected_value: str, desired_value: str) -> bytes:
+        """Replaces the key's value if it is the expected one, and returns the resulting value."""
+        return self._request("swap", key, expected_value, desired_value)
+
+    def delete_key(self, key: str) -> bool:
+        """Deletes the key, and returns whether it has existed."""
+        return self._request("delete", key) == b"1"
+
+    def check(self, keys: Sequence[str]) -> bool:
+        """Returns whether all keys exist."""
+        return all(self._request("check", key) == b"1" for key in keys)
+
+    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Waits until all keys exist."""
+        for key in keys:
+            self._request("get", key, timeout=timeout)
+
+    deleteKey = delete_key  # the name by which C++ code calls it
+
+    def _request(
+        self, operation: str, key: str, *values: str | bytes, timeout: timedelta | None = None
+    ) -> bytes:
+        if _BACKEND_KEY.search(key):
+            raise ConfigurationError(
+                "the program passes a backend to new_group, which lasgd can replace only with "
+                "PyTorch 2.13 or later. Omit that argument, or use --keep-backend"
+            )
+        fields = [f"{self._prefix}/{key}", *values]
+        arguments = [field.encode() if isinstance(field, str) else field for field in fields]
+        timeout_s = (timeout or self.timeout).total_seconds()
+        try:
+            return b"".join(self._client.request(operation, *arguments, timeout_s=timeout_s))
+        except TimeoutError as error:
+            raise dist.DistStoreError(f"timed out waiting for the key {key!r}") from error
+
+
+class GroupFactory:
+    """The connections of one call of `init_process_group`. They last until the process exits."""
+
+    def __init__(self, launch: Launch, own_backend: str | None, timeout: timedelta):
+        """Waits for all ranks, and registers the backend. `own_backend` is the program's choice."""
+        secret = Secret(os.environ["LASGD_SECRET"])
+        client = StoreClient(launch.relay, secret)
+        # A command may initialize several times, also in one process after the other.
+        counters = EncryptedStore(client, str(launch.attempt), timeout)
+        self._prefix = f"{launch.attempt}-{counters.add(str(launch.rank), 1)}"
+        self.store = EncryptedStore(client, self._prefix, timeout)
+        self._launch = launch
+        self._own_backend = own_backend
+        # C++ code may hold the last reference to a group, which would lose its Python methods.
+        self._groups: list[dist.ProcessGroup] = []
+
+        self._messenger = create_messenger(launch.relay, secret, launch.address)
+        self.store.set(f"address of rank {launch.rank}", encode(self._messenger.contact))
+        self._world = list(range(len(launch.hosts)))
+        payloads = [self.store.get(f"address of rank {rank}") for rank in self._world]
+        self._names = []
+        self._ended: set[str] = set()
+        for contact in decode_all(payloads, self._world, "its address", schema=Contact):
+            self._messenger.add(contact)
+            self._names.append(contact.name)
+        multiprocessing.util.Finalize(None, self._close, exitpriority=-1)
+        dist.Backend.register_backend(BACKEND, self._create, True, ["cpu", "cuda"])
+
+    def _create(self, options: Any, _: Any) -> Any:
+        ranks = options.global_ranks_in_group or self._world
+        return self._new_group(ranks, timeout=options.timeout, group_name=options.group_id)
+
+    def _new_group(self, ranks: list[int], timeout: timedelta, group_name: str, **_: Any) -> Any:
+        launch = self._launch
+        if launch.rank not in ranks:
+            return None
+        if len({launch.hosts[rank] for rank in ranks}) == 1:
+            return self._new_local_group(ranks, timeout, group_name)
+        timeout_s = timeout.total_seconds()
+        members = Members(
+            launch, self._messenger, self._names, ranks, group_name, timeout_s, self._ended
+        )
+        group: Any = EncryptedProcessGroup(members)
+        # From 2.13 on, PyTorch calls this for every new group, whichever backend it should have.
+        group.new_group = self._new_group
+        self._groups.append(group)
+        return group
+
+    def _new_local_group(self, ranks: list[int], timeout: timedelta, name: str) -> Any:
+        """Returns a group with Gloo on loopback, and with the program's backend for its GPUs."""
+        c10d: Any = dist  # its stubs lack most of these names
+        store = dist.FileStore(os.path.join(self._launch.folder, f"{self._prefix}-{name}"), -1)
+        arguments = store, ranks.index(self._launch.rank), len(ranks)
+        group = c10d.ProcessGroup(*arguments)
+        kinds = group.BackendType
+
+        options = c10d.ProcessGroupGloo._Options()
+        options._timeout = timeout
+        options._devices = [c10d.ProcessGroupGloo.create_device(hostname=LOOPBACK)]
+        gloo = c10d.ProcessGroupGloo(*arguments, options)
+        group._set_default_backend(kinds.GLOO)
+        group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
+
+        device = torch.device(devices.accelerator_type() or "cpu")
+        native = devices.distributed_backend(device).upper()
+        create = getattr(dist, f"ProcessGroup{native}", None)  # only for NCCL and XCCL
+        if create is None or self._own_backend == "gloo":
+            group._register_backend(device, kinds.GLOO, gloo)
+        else:
+            group._register_backend(device, getattr(kinds, native), create(*arguments))
+        group._set_group_name(name)
+        return group
+
+    def _close(self) -> None:
+        # The finalizer that calls this method also keeps the store and the groups alive.
+        for name in self._names:
+            if name not in self._ended:
+                self._messenger.send(name, END_CHANNEL, "", b"")
+        self._messenger.close()

@@ -1,0 +1,11 @@
+"""Collectives and point-to-point messages between a fixed set of ranks.
+
+Read `base` for the interfaces, `peers` for the messages on which every transport is built, and
+`selection` for the choice between the two ways to move tensors:
+
+    zeromq   as encrypted messages too, between sites
+    gloo     through the process group of `gloo_process_group`, within a host or a cluster
+
+Both use `p2p` for point-to-point messages. `cost` has formulas for the duration and the traffic
+of collectives.
+"""

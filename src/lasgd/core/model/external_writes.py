@@ -1,0 +1,180 @@
+"""The two rules for external writes: changes of the model that no optimizer has made.
+
+Under DistributedDataParallel, all ranks load, mask or roll back their weights at the same step.
+Here they do so at different moments. Ordinary rounds would mix old and new weights, and outer
+momentum, the boost and the gain of sparse rounds would amplify the difference.
+
+1. After a single write, all ranks take the leader's values. A rank that has written neither sends
+   updates nor takes corrections, and says so in its status header. If it is the leader, its weights
+   become the latest mean, from which all others recover in a cycle of fp32 rounds. Any other rank
+   recovers from the current mean, which undoes its write.
+2. If writes recur, nothing is amplified for the rest of the run. A tensor that is written every few
+   steps is no longer watched, so its writes are averaged like local steps.
+
+Unfreezing parameters counts as a write. See docs/design/0037-external-writes.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable
+
+import torch
+
+from lasgd.core.agreement.write_plan import WritePlan
+from lasgd.core.model.fragment_state import ResidualState
+from lasgd.core.model.fragment_store import FragmentStore
+from lasgd.core.model.recovery import Recovery
+from lasgd.core.model.write_detector import WriteDetector
+from lasgd.core.status.health import Health
+from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
+from lasgd.core.tensors.flat_layout import Section, TensorSlot
+
+REPEAT_STEPS = 10
+"""A tensor that is written twice within this many steps is no longer watched."""
+
+WINDOW_STEPS = 400
+"""Three writes within this many steps count as recurring too. Each discards the outer momentum,
+which is worth tens of steps, so the run learns faster with the optimizer's own momentum."""
+
+
+class ExternalWrites:
+    """One rank's writes, from their detection until all ranks have the same values again.
+
+    Call its methods under the replica's lock, unless they say that they take it.
+    """
+
+    def __init__(self, store: FragmentStore, recovery: Recovery, counters: RankCounters):
+        self._store = store
+        self._recovery = recovery
+        self._counters = counters
+        self.detector: WriteDetector | None = None
+        """The detector, if writes are detected. The training thread sets it."""
+        self.pending: set[str] = set()
+        """The tensors whose values on this rank must not be averaged with those of the others."""
+        self.recurring: deque[TensorSlot] = deque()
+        """The tensors whose writes have turned out to recur, for the training thread's warning."""
+        self.unmatched: tuple[int, str] | None = None
+        """The step and a tensor of a write that was undone, with none of the leader near it."""
+        self.too_late: list[str] = []
+        """The tensors whose writes were still pending when the final average began."""
+        self._written_steps: dict[str, int] = {}  # the latest write to each tensor
+        self._recent_steps: deque[float] = deque([-math.inf] * 2, maxlen=2)  # of any tensor
+        self._leader_step = -math.inf  # at which this rank learned of the leader's latest write
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether this rank sends no updates and takes no corrections, because it has written."""
+        return bool(self.pending) and self._recovery.is_healthy
+
+    def collect(self) -> None:
+        """Records the writes that the detector has found. Call it before using r or the copies."""
+        if self.detector is None:
+            return
+        step = self._counters.local_steps
+        for slots in self.detector.pop_writes():
+            written = []
+            for slot in slots:
+                is_repeated = step - self._written_steps.get(slot.name, -math.inf) <= REPEAT_STEPS
+                self._written_steps[slot.name] = step
+                if is_repeated:
+                    self.detector.ignored.add(slot.name)
+                    self.recurring.append(slot)
+                    if slot.section is Section.BUFFER:  # it is a running statistic
+                        continue
+                    self._counters.request(RankRequestFlags.RECURRING_WRITES)
+                written.append(slot)
+            if not written:
+                continue
+            if step - self._recent_steps[0] <= WINDOW_STEPS:
+                self._counters.request(RankRequestFlags.RECURRING_WRITES)
+                self.recurring.append(written[0])
+            self._recent_steps.append(step)
+            self.add(slot.name for slot in written)
+
+    def add(self, names: Iterable[str]) -> None:
+        """Counts the named tensors as written, so that the current copies are outdated."""
+        self.pending.update(names)
+        for entry in self._store.states:
+            entry.discard_copy()
+
+    def drop_outdated_corrections(self) -> None:
+        """Zeroes the residual of the written tensors, on the training thread.
+
+        It belongs to the previous weights, and after a loss spike it would spoil a rollback.
+        """
+        if not self.is_holding:
+            return
+        self._store.fences.before_direct_access()
+        for entry in self._store.states:
+            if entry.state is ResidualState.REPLACEMENT:  # of a recovery that was cancelled
+                entry.move("discard")
+            elif entry.state is not ResidualState.EMPTY:
+                entry.views.zero_residual(self.pending)
+
+    def report(self) -> None:
+        """Sets this rank's flag for the next round, once its copies hold a pending write."""
+        self.collect()
+        self._counters.request(RankRequestFlags.WRITES, self.is_holding and self._has_all_copies())
+
+    def _has_all_copies(self) -> bool:
+        store = self._store
+        return store.is_released or all(
+            entry.copied_step is not None and not entry.is_pending for entry in store.states
+        )
+
+    @property
+    def has_written_while_rejoining(self) -> bool:
+        """Whether a returning rank has written, so that it must copy the mean instead.
+
+        Its corrections may hold the leader's write, which would then count twice.
+        """
+        return bool(self.pending) and self._recovery.reason is Health.RETURNING
+
+    def end(self) -> None:
+        """Gives up on a pending write, which the final average treats like a local step."""
+        self.collect()
+        if self.is_holding or self.has_written_while_rejoining:
+            self.too_late = sorted(self.pending)
+        self.pending.clear()
+
+    def resolve(self, plan: WritePlan) -> None:
+        """Applies the first rule after a round in which a write was reported. Takes the lock."""
+        counters = self._counters
+        recovery = self._recovery
+        is_leader = counters.rank == plan.leader
+        if plan.has_leader_written:
+            self._leader_step = counters.local_steps
+            self.unmatched = None
+            self._store.forget_mean()
+            if is_leader:
+                self._make_weights_the_mean()
+                return
+        elif is_leader or not counters.has_requested(RankRequestFlags.WRITES):
+            return
+
+        with self._store.lock:
+            if self.pending and counters.local_steps - self._leader_step > WINDOW_STEPS:
+                self.unmatched = counters.local_steps, min(self.pending)
+            # If the leader is lost before this rank has its values, the next one's count instead.
+            self.pending.update(self._store.layout.slot_names)
+        recovery.start(Health.WRITTEN if recovery.is_healthy else recovery.reason)
+
+    @torch.no_grad()
+    def _make_weights_the_mean(self) -> None:
+        """Sets m' <- z, so that the write is not a change of the mean, and is not amplified."""
+        store = self._store
+        is_finite = True
+        with store.fences.side_stream(), store.lock:
+            store.fences.before_communicator_access()
+            if not self._has_all_copies():  # another write has followed, and is reported again
+                return
+            for entry in store.states:
+                entry.read_copy()
+                is_finite = is_finite and store.is_finite(entry.views.sent)
+                if is_finite:
+                    store.latest_mean_of(entry.views.fragment).copy_(entry.views.sent)
+            store.fences.after_communicator_access()
+            self.pending.clear()
+        self._recovery.start(Health.HEALTHY if is_finite else Health.NOT_FINITE)

@@ -1,0 +1,582 @@
+"""One rank's copy of the model (x) and its residual (r), the corrections not yet applied to x.
+
+The model is treated as one flat vector, which is cut into fragments. A round averages one fragment,
+and a cycle is one round for each of them. The rank contributes z = x + r to each mean m. The
+training thread owns x, and a background thread, the communicator, runs the rounds:
+
+    snapshot        s = copy of x + r          communicator, when a round begins
+    correct         r <- r + (m - s)           communicator, when m arrives
+    merge           x <- x + r ;  r <- 0       training thread, between two optimizer steps
+    hand over       copy x for the next s      training thread, after the merge
+    final average   x <- m                     both threads, once training has ended
+
+Why an outdated snapshot s is harmless, even if it is just the latest mean:
+ 1. The correction adds m - s to r, never s itself, so z changes by exactly m - s whatever s was.
+ 2. With equal weights sum_i (m - s_i) = 0, so this term does not change the sum of all z. Local
+    steps that are missing from s stay in x, and enter a later snapshot.
+
+A rank that has diverged, or has missed rounds, is recovering. It sends zeros of weight 0 for one
+cycle, collects the other ranks' means in r, and then merges all of them at once.
+
+The two threads share these tensors, under the lock of the replica's `FragmentStore`:
+
+    data                       written by                               needs the lock
+    copies of x                training thread                          yes
+    r and its states           communicator corrects, training applies  yes
+    pending external writes    both                                     yes
+    latest mean                communicator                             no
+    send and staging buffers   communicator                             no
+
+The copy of a fragment usually lives in the memory of its r, which is free from a merge until the
+next correction. That correction overwrites it. Where this is not possible, the copies get their own
+memory (`store.copies`). External writes are changes of x that no optimizer has made.
+
+The lock is held for one pass over a fragment. If it is taken at a step boundary, the training
+thread leaves the merge and the hand-over to the next boundary.
+
+On a GPU the lock orders only the launches of kernels, and `fences` order their execution. On a CPU
+they do nothing. They enclose the accesses to shared tensors:
+
+    communicator      before_communicator_access                       ... after_communicator_access
+    training thread   before_training_access or before_direct_access   ... after_training_access
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from lasgd.core.collectives.requests import AllReduceInput, AllReduceResult, FailedResponse
+from lasgd.core.model.external_writes import ExternalWrites
+from lasgd.core.model.final_average import FinalAverage
+from lasgd.core.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule, FragmentCycle
+from lasgd.core.model.fragment_state import FragmentState, ResidualState
+from lasgd.core.model.fragment_store import FragmentStore
+from lasgd.core.model.hooks import NO_HOOKS, ReplicaHooks
+from lasgd.core.model.recovery import Recovery
+from lasgd.core.status.health import Health
+from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
+from lasgd.core.tensors.flat_layout import FlatLayout, ModelFragment, Section, real_view
+from lasgd.core.tensors.fragment_views import FragmentViews
+from lasgd.core.tensors.model_reader import ModelReader
+from lasgd.core.tensors.stream_fences import create_fences
+from lasgd.core.update_rule.latest_mean import LatestMean
+from lasgd.core.update_rule.scales import UpdateScales, scaled_ranges
+
+Outcome = AllReduceResult | FailedResponse
+Momenta = Sequence[tuple[int, float]]
+"""The end offset and the outer momentum of each range of parameters in a fragment."""
+
+
+class Replica:
+    """Takes snapshots of one rank's model for averaging, and stores and applies the corrections.
+
+    Ordinary training uses four methods: `snapshot_of_copy`, `correct`, `merge` and `hand_over`.
+    Everything else is the job of a part:
+
+        store           the shared memory and its lock               fragment_store.py
+        cycle           which fragment is next                       fragment_cycle.py
+        copy_schedule   which fragments are handed over              fragment_cycle.py
+        scales          how large each parameter's updates are       scales.py
+        recovery        divergence, joining and returning            recovery.py
+        writes          loads, masks and clamps by the script        external_writes.py
+        final           the final average                            final_average.py
+
+    Args:
+        model: The module, or a layout that says which of its tensors are averaged.
+        counters: This rank's step count and status flags, which the replica reads and updates.
+        fragments: The number of fragments.
+        keeps_mean: Whether to keep the latest mean, which outer momentum needs.
+        averages_on_host: Whether the residual and the latest mean are offloaded to CPU memory.
+        sends_from_device: Whether snapshots and means stay on the residual's device, because the
+            averager compresses them there.
+        hooks: Callbacks into the runtime. They can postpone a merge or limit the outer momentum,
+            and they learn of each mean, merge and recovery. The defaults do none of that.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | FlatLayout,
+        counters: RankCounters,
+        fragments: int = 1,
+        *,
+        keeps_mean: bool = False,
+        averages_on_host: bool = False,
+        sends_from_device: bool = False,
+        hooks: ReplicaHooks = NO_HOOKS,
+    ):
+        layout = model if isinstance(model, FlatLayout) else FlatLayout(model)
+        self.counters = counters
+        self.hooks = hooks
+        self.sends_from_device = sends_from_device
+        self.deferred_merges = 0
+        """The number of merges that were postponed because the communicator held the lock."""
+
+        self.fences = create_fences(layout.device, averages_on_host)
+        self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
+        self.recovery = Recovery(self.store, hooks)
+        self.reader = ModelReader(self.fences)
+        self.writes = ExternalWrites(self.store, self.recovery, counters)
+        self.cycle = FragmentCycle(self.store, self.recovery, self.writes, self.reader, fragments)
+        self.copy_schedule = CopySchedule()
+        self.scales = UpdateScales(counters)
+        self.final = FinalAverage(self.store, self.recovery, self.writes, hooks)
+        self.fences.after_training()  # orders the communicator's first read after all of this
+
+    def set_extra_gain(self, extra_gain: Callable[[], float]) -> None:
+        """Replaces `hooks.extra_gain`. Call it before the first round."""
+        self.hooks = replace(self.hooks, extra_gain=extra_gain)
+
+    # 1. Snapshot
+
+    def next_fragment(self) -> ModelFragment:
+        """Returns the fragment of the round that begins."""
+        return self.cycle.advance()
+
+    @torch.no_grad()
+    def snapshot_of_copy(
+        self,
+        fragment: ModelFragment,
+        momentum: float = 0.0,
+        exponents: Mapping[str, int] | None = None,
+    ) -> AllReduceInput:
+        """Returns the snapshot s of a fragment, when its round begins. It never waits for a copy.
+
+        There are three cases:
+
+            the fragment has a usable copy   s = copy of x + r
+            it has none                      s = m', the latest mean, with `has_update` False
+            the rank is recovering           s = 0, with weight 0
+
+        `momentum` is as in `correct`, and `exponents` are the agreed scales (scales.py).
+        After an external write, no copy is usable. The result is valid
+        until the next snapshot.
+        """
+        store = self.store
+        with self.fences.side_stream():
+            store.separate_copies_if_needed()  # here, because a step boundary must not allocate
+            entry = store.states[fragment.index]
+            with store.lock:
+                self.fences.before_communicator_access()
+                self.writes.report()
+                has_copy = entry.is_readable and not self.writes.is_holding
+                if has_copy:
+                    entry.read_copy()  # s <- copy of x + r
+                    self.fences.after_communicator_access()
+
+            self.copy_schedule.count_round(has_copy)
+            if self.writes.has_written_while_rejoining:
+                self.recovery.start(Health.JOINING)
+            is_usable = has_copy and self._check_copy(entry, exponents or {})
+            if not is_usable:
+                latest = store.latest_mean_of(fragment)
+                entry.read_mean(latest, self.counters.local_steps)  # s <- m'
+
+            # A recovering rank sends zeros instead of either (`_create_input`). It counts as having
+            # an update, so that it resumes with the same outer momentum as the others.
+            has_update = is_usable or self.is_recovering
+            return self._create_input(entry.views, momentum, exponents, has_update)
+
+    @torch.no_grad()
+    def snapshot(
+        self,
+        fragment: ModelFragment,
+        momentum: float = 0.0,
+        exponents: Mapping[str, int] | None = None,
+    ) -> AllReduceInput:
+        """Like `snapshot_of_copy`, but reads x. Training thread only, unless x has been released.
+
+        The final average and the blocking baselines use it.
+        """
+        entry = self.store.states[fragment.index]
+        if not self.store.is_released:
+            self.fences.after_training()  # orders the read of x after the latest step
+        with self.fences.side_stream():
+            with self.store.lock:
+                self.fences.before_communicator_access()
+                entry.read_model(self.counters.local_steps)
+                self.fences.after_communicator_access()
+            if not self.is_recovering:
+                self.recovery.check_snapshot(entry, self.store.peak(entry.views.sent))
+            return self._create_input(entry.views, momentum, exponents, has_update=True)
+
+    def empty_contribution(self) -> AllReduceInput:
+        """Returns an input without elements, for rounds that send only the status header."""
+        return AllReduceInput(self.store.residual[:0], weight=float(not self.is_recovering))
+
+    def _check_copy(self, entry: FragmentState, exponents: Mapping[str, int]) -> bool:
+        """Starts a recovery if the snapshot has diverged. Returns False if it must not be used."""
+        if self.is_recovering:  # its values are not sent anyway
+            return True
+        peak = self.store.peak(entry.views.sent)
+        # A script may answer NaN by loading earlier weights, which a recovery would overwrite.
+        script_may_write = self.writes.detector is not None and not self.store.is_released
+        if peak == math.inf and script_may_write and self.recovery.may_roll_back(entry.sent_step):
+            return False
+        self.recovery.check_snapshot(entry, peak)
+        if self.latest_mean is not None:
+            self.scales.measure_if_due(entry.views, self.latest_mean, exponents)
+        return True
+
+    def _create_input(
+        self,
+        views: FragmentViews,
+        momentum: float,
+        exponents: Mapping[str, int] | None,
+        has_update: bool,
+    ) -> AllReduceInput:
+        """Describes the snapshot in the send buffer. Call it on the side stream."""
+        is_recovering = self.is_recovering
+        if is_recovering:
+            views.sent.zero_()  # weight 0 alone would not keep NaN out of the sum
+        if self.latest_mean is not None:
+            self.latest_mean.save_previous(views)
+        self.counters.request(RankRequestFlags.NO_UPDATE, not has_update)
+        values = views.sent if self.sends_from_device else self.store.to_host(views.sent)
+        return AllReduceInput(
+            values,
+            weight=float(not is_recovering),
+            begin=views.fragment.begin,
+            buffers=views.sent_buffers.numel(),
+            momenta=_momenta(views.fragment, momentum, self.hooks.momentum_limit),
+            scales=scaled_ranges(views.fragment.rows, exponents or {}, views.fragment.begin),
+            has_update=has_update,
+            extra_gain=self.hooks.extra_gain(),
+        )
+
+    # 2. Correct
+
+    @torch.no_grad()
+    def correct(
+        self,
+        fragment: ModelFragment,
+        sent: AllReduceInput,
+        outcome: Outcome,
+        momentum: float = 0.0,
+        boost: float = 0.0,
+        updating_share: float = 1.0,
+    ) -> None:
+        """Turns a round's mean m into a pending correction, which the next `merge` applies.
+
+            r <- r + (m - s) + beta (m - m') ;  m' <- m
+
+        m' is the fragment's previous mean. The last term is left out for buffers, while m' is
+        unknown, and as `_own_momenta` says. Call it after each round, before the next snapshot.
+
+        Args:
+            fragment: The fragment that the round has averaged.
+            sent: This rank's snapshot s. If its weight is 0, the rank recovers from m instead.
+            outcome: The round's result, which holds m. A failure changes nothing.
+            momentum: The outer momentum beta.
+            boost: The strength of an extra step that shifts both m and m' first
+                (boost_preconditioner.py). It must be equal on all ranks.
+            updating_share: The fraction of the contributing ranks that sent an update. Only
+                they add outer momentum, with beta / updating_share, so that the mean gets beta.
+        """
+        if isinstance(outcome, FailedResponse):
+            return
+        if outcome.values is None:  # all ranks had weight 0, or this one cannot decode the mean yet
+            self.recovery.cancel_if_usable()
+            return
+        entry = self.store.states[fragment.index]
+        views = entry.views
+        latest = self.latest_mean
+        assert not momentum or latest is not None, "created without keeps_mean"
+        entry.record_averaged()
+
+        with self.fences.side_stream():
+            received = outcome.values
+            if not self.sends_from_device:
+                received = self.store.from_host(received)
+            views.round_ones(received)
+            momenta = []
+            if momentum:  # the snapshot has usually looked them up already
+                momenta = sent.momenta or _momenta(fragment, momentum, self.hooks.momentum_limit)
+            if sent.weight:
+                self._report_mean(views, received, momenta, outcome.is_sparse)
+            mean = self._apply_boost(views, received, outcome, boost, momentum)
+
+            with self.store.lock:
+                self.fences.before_communicator_access()
+                self.writes.collect()
+                if self.writes.is_holding:  # m is a mean of the weights before the write
+                    momenta = []
+                elif sent.weight:
+                    entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
+                else:
+                    self.recovery.store_mean(entry, mean, momentum)
+                if latest is not None:
+                    own = self._own_momenta(momenta, sent, outcome, updating_share)
+                    latest.add_momentum(views, mean, own)  # r <- r + beta (m - m') ;  m' <- m
+                self.fences.after_communicator_access()
+            if received is not outcome.values:
+                self.fences.wait_side_stream()  # the next round overwrites the source of that copy
+
+    def _report_mean(
+        self, views: FragmentViews, mean: Tensor, momenta: Momenta, is_sparse: bool
+    ) -> None:
+        """Offers the plain mean to the `on_mean` hook, as a function that it need not call."""
+        latest = self.latest_mean
+        if is_sparse and latest is not None:
+            # A sparse round has multiplied the update of the mean by its gain.
+            self.hooks.on_mean(views, partial(latest.without_gain, views, mean, momenta))
+        else:
+            self.hooks.on_mean(views, mean.detach)
+
+    def _apply_boost(
+        self,
+        views: FragmentViews,
+        mean: Tensor,
+        outcome: AllReduceResult,
+        boost: float,
+        momentum: float,
+    ) -> Tensor:
+        """Adds the boost to both m and m', and returns m. Sparse rounds get none."""
+        if outcome.is_sparse:
+            boost = 0.0
+        if self.latest_mean is not None:
+            mean = self.latest_mean.apply_boost(
+                views, mean, outcome.shared, strength=boost, momentum=momentum
+            )
+        # The boost's float64 kernels are slow. They must finish before the correction is published,
+        # or the next merge would make the training stream wait for them.
+        if boost and not self.fences.is_on_host:
+            self.fences.wait_side_stream()
+        return mean
+
+    def _own_momenta(
+        self,
+        momenta: Momenta,
+        sent: AllReduceInput,
+        outcome: AllReduceResult,
+        updating_share: float,
+    ) -> Momenta:
+        """Returns the outer momentum that this rank adds in this round, which may be none."""
+        if sent.weight == 0 and self.recovery.reason.is_joining:
+            return []  # this rank's previous mean is outdated
+        if not sent.has_update:
+            return []  # the ranks that have sent an update add this rank's share
+        if outcome.is_sparse:
+            return []  # the gain has taken the place of outer momentum
+        return [(end, beta / updating_share) for end, beta in momenta]
+
+    # 3. Merge
+
+    def merge(self) -> None:
+        """Applies all pending corrections to the model: x <- x + r ;  r <- 0.
+
+        Call it on the training thread, between two optimizer steps. Corrections that cannot be
+        applied now stay pending for the next call. Only the end of a recovery may allocate tensors.
+        """
+        store = self.store
+        # Reading this without the lock is safe: a correction that is missed stays pending.
+        if not any(entry.is_pending for entry in store.states):
+            return
+        if not store.lock.acquire(blocking=False):
+            self.deferred_merges += 1
+            return
+        try:
+            self.writes.collect()
+            if not self._may_merge():
+                return
+            self.fences.before_training_access()
+            self.writes.drop_outdated_corrections()
+            replaces_model = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
+            pending = [entry for entry in store.states if entry.is_pending]
+            for entry in pending:
+                self.hooks.on_apply(entry.views.fragment)
+                self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
+                # x <- x + r ;  r <- 0, or x <- r at the end of a recovery
+                store.apply(entry, skips=self.hooks.tensors_in_use())
+            if replaces_model:  # any external writes are gone with the old weights
+                self.writes.pending.clear()
+            # Copies with their own memory are renewed now, because there may be no latest mean to
+            # send in their place. Those in the memory of r are left to `hand_over`.
+            if store.copies is not None:
+                self._copy(pending)
+            self.fences.after_training_access()
+
+            # Any merge can end a recovery, because a returning rank gets ordinary corrections.
+            must_reset = replaces_model and self.recovery.reason is not Health.WRITTEN
+            self.recovery.finish()
+        finally:
+            store.lock.release()
+        if must_reset:
+            self.hooks.on_recovery()
+
+    def _may_merge(self) -> bool:
+        """Returns whether the pending corrections may be applied now. Call it under the lock."""
+        if self.store.is_frozen:  # the final average will overwrite the model
+            return False
+        if self.is_recovering:  # a part of the mean would mix good weights with bad ones
+            return False
+        if self.writes.has_written_while_rejoining:  # the next snapshot starts another recovery
+            return False
+        return self.hooks.may_merge(self.store.pending)
+
+    # 4. Hand over
+
+    def hand_over(self) -> None:
+        """Copies the fragments that are sent next, after `merge`. It never blocks or allocates."""
+        store = self.store
+        if not store.uses_copies or store.is_frozen:
+            return
+        if not store.lock.acquire(blocking=False):
+            return
+        try:
+            step = self.counters.local_steps
+            count = self.copy_schedule.fragments_due(self.counters)
+            self.writes.collect()
+            if self.copy_schedule.wants_all or self.is_recovering or self.writes.pending:
+                count = ALL_FRAGMENTS
+            due = [store.states[index] for index in self.cycle.upcoming(count)]
+            # A copy with its own memory is current if `merge` has just renewed it.
+            outdated = [entry for entry in due if entry.copies is None or entry.copied_step != step]
+            self._copy(outdated)
+        finally:
+            store.lock.release()
+
+    def hand_over_all(self) -> None:
+        """Enables copies, and copies the whole model. It may block, so call it before training."""
+        self.store.enable_copies()
+        self.renew_copies()
+
+    @torch.no_grad()
+    def renew_copies(self) -> None:
+        """Copies the whole model again, if copies are enabled. It may block, as `hand_over_all`."""
+        if not self.store.uses_copies:
+            return
+        with self.store.lock:
+            for entry in self.store.states:
+                entry.discard_copy()
+            self._copy(self.store.states)
+
+    def _copy(self, entries: Iterable[FragmentState]) -> None:
+        """Copies these fragments of x. Call it under the lock."""
+        self.fences.before_training_access()
+        step = self.counters.local_steps
+        for entry in entries:
+            entry.copy_model(step)
+        self.fences.after_training_access()
+
+    # Direct access, on the training thread
+
+    def parameters(self, flat: Tensor | None = None) -> Tensor:
+        """Returns a flat copy of the averaged tensors, in `flat` or else on the CPU."""
+        if flat is None:
+            flat = torch.empty(self.layout.size, dtype=self.layout.dtype)
+        return self.store.read_model(flat)
+
+    # Only for baselines that average gradients. The replica of DDP overrides these.
+
+    def gradient(self) -> AllReduceInput:
+        """Returns a flat copy of the gradients and the buffers, for synchronous SGD."""
+        return read_gradients(self.store)
+
+    def set_gradient(self, outcome: Outcome) -> None:
+        """Writes the mean of a `gradient` into the model. A failure changes nothing."""
+        if not isinstance(outcome, FailedResponse) and outcome.values is not None:
+            write_gradients(self.store, outcome.values)
+
+    # Properties
+
+    @property
+    def layout(self) -> FlatLayout:
+        """The averaged tensors, and their places in the flat vector."""
+        return self.store.layout
+
+    @property
+    def fragments(self) -> list[ModelFragment]:
+        """The ranges of the flat vector, of which each round averages one."""
+        return self.store.fragments
+
+    @property
+    def latest_mean(self) -> LatestMean | None:
+        """The latest mean of all replicas, if the replica was created with `keeps_mean`."""
+        return self.store.latest_mean
+
+    @property
+    def is_recovering(self) -> bool:
+        """True while this rank contributes nothing, and collects the other ranks' mean."""
+        return self.recovery.is_recovering
+
+    @property
+    def is_healthy(self) -> bool:
+        """False from the start of a recovery until the mean has been applied to the model."""
+        return self.recovery.is_healthy
+
+    @property
+    def health(self) -> Health:
+        """The reason why this rank is recovering, as its status header reports it.
+
+        It is HEALTHY once all means have arrived, which is one merge earlier than `is_healthy`.
+        """
+        return self.recovery.reason if self.is_recovering else Health.HEALTHY
+
+
+def _momenta(fragment: ModelFragment, momentum: float, limit: Callable[[Tensor], float]) -> Momenta:
+    """Gives each parameter of a fragment the round's `momentum`, but at most its own `limit`."""
+    runs: list[tuple[int, float]] = []
+    for rows in fragment.rows if momentum else ():
+        if rows.slot.section is Section.BUFFER:
+            continue
+        beta = min(momentum, limit(rows.slot.tensor()))
+        # Neighbours with the same momentum form one run, which takes fewer kernels.
+        if runs and runs[-1][1] == beta:
+            runs.pop()
+        runs.append((rows.end - fragment.begin, beta))
+    return runs
+
+
+# Copies a model's gradients to and from a flat vector, for synchronous SGD.
+#
+# Both functions run on the training thread, and need a store with a single fragment. The mean
+# passes through the residual's memory, which must not hold a correction.
+
+
+@torch.no_grad()
+def read_gradients(store: FragmentStore) -> AllReduceInput:
+    """Returns a flat copy of all gradients (zeros for missing ones), followed by the buffers.
+
+    If any value is NaN or Inf, it returns zeros of weight 0.
+    """
+    (entry,) = store.states
+    views = entry.views
+    store.fences.after_training()  # orders the read after the backward pass
+    with store.fences.side_stream():
+        store.fences.before_communicator_access()
+        for group in views.parameter_groups:
+            for view, rows in zip(group.sent, group.rows, strict=True):
+                gradient = rows.slot.tensor().grad
+                if gradient is None:
+                    view.zero_()
+                else:
+                    view.copy_(real_view(gradient))
+        views.read_model(views.buffer_groups)
+        is_finite = store.is_finite(views.sent)
+        if not is_finite:
+            views.sent.zero_()
+        values = store.to_host(views.sent)
+    return AllReduceInput(values, weight=float(is_finite), is_gradient=True)
+
+
+@torch.no_grad()
+def write_gradients(store: FragmentStore, mean: Tensor) -> None:
+    """Writes the flat `mean` into every parameter's `.grad`, and into the buffers."""
+    (entry,) = store.states
+    views = entry.views
+    with store.fences.side_stream():
+        store.fences.before_communicator_access()
+        views.residual.copy_(mean)  # the host waits for this copy, so no fence is needed
+    for group in views.parameter_groups:
+        for gradient, rows in zip(group.residual, group.rows, strict=True):
+            parameter = rows.slot.tensor()
+            if parameter.grad is None:
+                parameter.grad = torch.empty_like(parameter)
+            real_view(parameter.grad).copy_(gradient)
+    views.replace_buffers()

@@ -1,0 +1,64 @@
+"""Copies tensors of a GPU model to the host, for the rare occasions when another thread needs them.
+
+Those are the unfreezing of parameters, and a joining rank that asks for the frozen ones. On MPS,
+which only the training thread may use, the other thread has to ask for the copies and wait.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections import deque
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from lasgd.common import devices
+from lasgd.common.errors import LasgdError
+from lasgd.core.tensors.stream_fences import StreamFences
+
+
+class ModelReader:
+    """Reads tensors of one model. Create it on the training thread."""
+
+    def __init__(self, fences: StreamFences):
+        self._fences = fences
+        self._training_thread = threading.get_ident()
+        self._requests: deque[tuple[Sequence[Tensor], queue.Queue[list[Tensor]]]] = deque()
+
+    @property
+    def needs_training_thread(self) -> bool:
+        """Whether other threads must not read the model themselves."""
+        return devices.is_single_threaded(self._fences.device)
+
+    def wait_on_host(self, tensors: Sequence[Tensor], timeout_s: float) -> list[Tensor]:
+        """Returns CPU copies of `tensors`, or those themselves if they are on the CPU.
+
+        Any thread may call it, but not under the replica's lock. Raises LasgdError if the training
+        thread is needed, and does not call `serve` within `timeout_s`.
+        """
+        if not self.needs_training_thread or threading.get_ident() == self._training_thread:
+            with self._fences.training_stream():
+                return _to_host(tensors)
+        reply: queue.Queue[list[Tensor]] = queue.Queue()
+        self._requests.append((tensors, reply))
+        try:
+            return reply.get(timeout=timeout_s)
+        except queue.Empty:
+            raise LasgdError(
+                f"the script has taken no step for {timeout_s:g} s, and only its own thread may "
+                f"read the weights on {self._fences.device.type}"
+            ) from None
+
+    def serve(self) -> None:
+        """Makes the copies that other threads wait for.
+
+        The training thread calls it at each step boundary, and whenever it waits for the run.
+        """
+        while self._requests:
+            tensors, reply = self._requests.popleft()
+            reply.put(_to_host(tensors))
+
+
+def _to_host(tensors: Sequence[Tensor]) -> list[Tensor]:
+    return [tensor.detach().cpu() for tensor in tensors]

@@ -1,0 +1,114 @@
+"""The ranks of a DDP program: their machines, their link, and lasgd's connections between them."""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from lasgd.common.errors import PeerError
+from lasgd.common.torch_distributed import gloo_build
+from lasgd.communication.backend.rank_environment import Launch
+from lasgd.communication.network import interfaces
+from lasgd.communication.network.messenger import Contact, Messenger
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.communication.transport.peers import Peers
+from lasgd.communication.transport.selection import create_messenger
+from lasgd.communication.transport.zeromq import ZmqTransport
+from lasgd.config import MAX_TIMEOUT_S
+from lasgd.ddp.handshake import Handshake
+from lasgd.runtime.membership.broadcast import wait_broadcast
+
+CONNECT_TIMEOUT_S = 10.0
+FAST_BYTES_PER_S = 250e6
+"""On a faster link, hashing and encrypting tensors would take longer than sending them."""
+
+
+class Cluster:
+    """Connects all ranks without any setting beyond those of the program's process group.
+
+    Its collectives wait for as long as a rank takes. `Lockstep` aborts them if one is lost.
+    """
+
+    def __init__(self, handshake: Handshake):
+        """Measures the link and connects. Collective."""
+        self.rank = dist.get_rank()
+        self.cost = handshake.wait_cost()
+        launch = Launch.from_environment()
+        self.relay = launch.relay if launch else ""
+        """Its address, if all traffic between machines must take lasgd's own connections."""
+        self.is_fast = self.cost.bytes_per_s > FAST_BYTES_PER_S and not self.relay
+        proposed = handshake.wait_gathered(os.urandom(16).hex(), str)
+        self._secret = Secret.from_environment() or Secret(proposed[0])
+        self._address = launch.address if launch else _wait_address(handshake)
+        self._timeout_s = launch.timeout_s if launch else CONNECT_TIMEOUT_S
+
+        messenger = self._create_messenger()
+        contacts = handshake.wait_gathered(messenger.contact, Contact)
+        self.peers = Peers(messenger, contacts, "control", owns_messenger=True)
+        self._group = RankGroup.from_transport(ZmqTransport(self.peers))
+        self.is_connected = all(handshake.wait_gathered(self._wait_connected(), bool))
+
+        machines: dict[str, list[int]] = {}
+        own_machine = f"{messenger.contact.host} {os.environ.get('GROUP_RANK')}"
+        for rank, machine in enumerate(handshake.wait_gathered(own_machine, str)):
+            machines.setdefault(machine, []).append(rank)
+        self.is_first_on_machine = machines[own_machine][0] == self.rank
+        self.is_one_machine = len(machines) == 1
+        self.nodes = list(machines.values())
+        """The ranks that stay exact among themselves. The first of each node is its leader."""
+        if self.is_one_machine:  # so that averaging can be tried on it
+            self.nodes = [[rank] for rank in range(len(contacts))]
+        self.leaders = [node[0] for node in self.nodes]
+
+    def _create_messenger(self) -> Messenger:
+        if self.relay:
+            return create_messenger(self.relay, self._secret, self._address)
+        return Messenger(self._secret, self._address, gloo_build=gloo_build())
+
+    def _wait_connected(self) -> bool:
+        try:
+            self.peers.wait_exchange("connecting", b"", self._timeout_s)
+        except PeerError:
+            return False
+        return True
+
+    @functools.cached_property
+    def node_group(self) -> Any:
+        """The process group of this node, on the program's backend. Its first use is collective."""
+        own, _ = dist.new_subgroups_by_enumeration(self.nodes)
+        return own
+
+    def wait_gathered(self, name: str, value: Any, schema: Any) -> list[Any]:
+        """Returns every rank's JSON-serializable `value`."""
+        return self._group.wait_gather(name, value, MAX_TIMEOUT_S, schema=schema)
+
+    def wait_broadcast(self, tensors: Sequence[Tensor], what: str) -> None:
+        """Gives `tensors` their values on rank 0. It sends only those that differ."""
+        # Writes to `data` do not make autograd reject a backward pass that is in progress.
+        wait_broadcast(self._group, [tensor.data for tensor in tensors], MAX_TIMEOUT_S, what=what)
+
+    def wait_new_peers(self) -> Peers:
+        """Returns separate connections, whose traffic does not delay the messages of these."""
+        messenger = self._create_messenger()
+        contacts = self.wait_gathered("contacts", messenger.contact, Contact)
+        return Peers(messenger, contacts, "rounds", owns_messenger=True)
+
+
+def _wait_address(handshake: Handshake) -> str:
+    """Returns the IP address at which the other ranks can reach this one."""
+    store: Any = dist.distributed_c10d._get_default_store()
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    # A store in a file has no host, and the default route is used then.
+    own = interfaces.local_address(getattr(store, "host", ""), interfaces.configured_interface())
+    for other in handshake.wait_gathered(own, str):
+        # The machine of the store may know it under a loopback address.
+        if interfaces.is_loopback(own) and not interfaces.is_loopback(other):
+            return interfaces.local_address(other)
+    return own

@@ -1,0 +1,142 @@
+"""Entry point of a rank that is a Python module or script.
+
+Usage: `python -m lasgd.launcher.processes.rank_main MODULE ARGUMENTS`.
+
+It runs MODULE and dies with its supervisor. Until MODULE installs a handler, Ctrl-C terminates it
+without a traceback. With `-m MODULE` or `-- SCRIPT`, it runs a user's program with the `sys.path`
+that Python would give it. An exception is written to TORCHELASTIC_ERROR_FILE in torchelastic's
+format, which torchrun can also report.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import json
+import os
+import runpy
+import signal
+import sys
+import time
+import traceback
+from dataclasses import dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import NoReturn
+
+from lasgd.common.errors import escape_controls
+from lasgd.common.rank_state_file import withdraw_process
+from lasgd.system.process_trees import die_with_parent
+from lasgd.system.signals import accept_signals_as_child
+
+SUPERVISOR_PID_VARIABLE = "LASGD_SUPERVISOR_PID"
+ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
+
+
+@dataclass(frozen=True)
+class RankErrorReport:
+    """The exception of a failed rank, as read from its error file."""
+
+    kind: str
+    """The exception's class name."""
+    text: str
+    traceback: str
+    time_s: float
+    """Wall-clock time of the failure; the rank that failed first is probably the cause."""
+
+
+def record_error(error: BaseException) -> None:
+    """Writes `error` to the file named by TORCHELASTIC_ERROR_FILE, if that is set. Never raises."""
+    path = os.environ.get(ERROR_FILE)
+    if not path:
+        return
+    now_s = time.time()
+    text = escape_controls(str(error))
+    callstack = escape_controls("".join(traceback.format_exception(error)))
+    report = {
+        "message": {
+            "message": f"{type(error).__name__}: {text}",
+            "extraInfo": {"py_callstack": callstack, "timestamp": str(int(now_s))},
+        },
+        "lasgd": {"kind": type(error).__name__, "text": text, "time_s": now_s},
+    }
+    with contextlib.suppress(OSError):  # the supervisor still sees the exit code
+        temporary = Path(f"{path}.{os.getpid()}")
+        temporary.write_text(json.dumps(report), encoding="utf-8")
+        os.replace(temporary, path)
+
+
+def read_error(path: Path) -> RankErrorReport | None:
+    """Returns the exception in a rank's error file, or None if that is missing or incomplete."""
+    try:
+        report = json.loads(path.read_text(encoding="utf-8"))
+        details = report["lasgd"]
+        return RankErrorReport(
+            details["kind"],
+            details["text"],
+            report["message"]["extraInfo"]["py_callstack"],
+            time_s=details["time_s"],
+        )
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def main(argv: list[str]) -> None:
+    """Runs the program in `argv` as `__main__`, and exits immediately if it fails."""
+    supervisor = os.environ.get(SUPERVISOR_PID_VARIABLE)
+    if supervisor:
+        die_with_parent(int(supervisor))
+    # Before training there is nothing to save, so Ctrl-C exits without a traceback.
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    accept_signals_as_child()
+    faulthandler.enable()
+    try:
+        _run_program(argv)
+    except SystemExit as exit_request:
+        if exit_request.code in (None, 0):
+            raise
+        if isinstance(exit_request.code, int):
+            exit_immediately(exit_request.code)
+        print(exit_request.code, file=sys.stderr)
+        exit_immediately(1)
+    except BaseException as error:
+        record_error(error.with_traceback(_program_frames(error)))
+        exit_immediately(1)
+
+
+def exit_immediately(code: int) -> NoReturn:
+    """Flushes the output, and ends the process without running its exit handlers."""
+    # Threads and process groups of a failed rank may never finish, so do not wait for them.
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
+    withdraw_process()
+    os._exit(code)
+
+
+def _run_program(argv: list[str]) -> None:
+    if argv[0] == "--":
+        sys.argv = argv[1:]
+        script = sys.argv[0]
+        sys.path.insert(0, os.path.dirname(os.path.realpath(script)))
+        runpy.run_path(os.path.abspath(script), run_name="__main__")
+        return
+    if argv[0] == "-m":
+        sys.argv = argv[1:]
+        sys.path.insert(0, os.getcwd())
+    else:  # a module of lasgd, which needs no entry in `sys.path`
+        sys.argv = list(argv)
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+def _program_frames(error: BaseException) -> TracebackType | None:
+    """Returns the traceback of `error` without the frames that have started the program."""
+    own_files = (__file__, "<frozen runpy>")
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_code.co_filename in own_files:
+        frames = frames.tb_next
+    return frames
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,1 +1,0 @@
-"""Everything behind `lasgd.attach`: the algorithms, their communication, and a run's files."""

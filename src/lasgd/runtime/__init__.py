@@ -1,0 +1,26 @@
+"""Runs an algorithm on a real rank, through optimizer hooks and background threads.
+
+Read these modules first, in this order:
+
+    averaging.py      `Averaging`, which has what a training loop calls
+    training_loop.py  the implementation of `Averaging`: the start, the step boundary and `close`
+    run_plan.py       the decisions of `attach`, from which the runtime is built
+    workers.py        creates the replica, the threads and the monitors, and connects them
+    engine/           executes the algorithm: the step driver and the communicator thread
+    run_ending.py     from the end of the training loop to the final average
+
+The other packages:
+
+    optimizer/    hooks that detect step boundaries and substitute local hyperparameters
+    data/         `Averaging.batches`, which divides the samples among the ranks
+    membership/   keeps the replicas consistent at the start, and when ranks come and go
+    nodes/        the role of a rank, which is alone or part of a multi-GPU node
+    lifecycle/    the phases of a run, and the interface of everything that starts and ends with it
+    monitoring/   statistics, metrics logging, and checks for problems
+
+The other modules each implement one feature:
+
+    mean_model.py              `Averaging.mean_model` and `Averaging.mean_weights`
+    usage_checks.py            warnings of habits from DDP that would silently cost accuracy
+    seeding.py                 different random numbers on each rank
+"""

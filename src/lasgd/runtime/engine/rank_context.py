@@ -1,0 +1,50 @@
+"""The state and settings that the background threads, hooks and monitors of one rank share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from lasgd.algorithms.registry import Algorithm
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.config import AveragingConfig
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.rank_counters import IntervalCallback, StepTimer
+from lasgd.runtime.data.shared_samples import SharedData
+from lasgd.runtime.lifecycle.phase import RunLifecycle
+from lasgd.runtime.monitoring.stats import RankStatusHistory
+
+
+@dataclass(eq=False)
+class RankContext:
+    """The objects that one rank's threads, hooks and monitors share.
+
+    docs/explanation/concurrency.md says which thread may write to each.
+    """
+
+    algorithm: Algorithm
+    config: AveragingConfig
+    timeout_s: float
+    group: RankGroup
+    replica: Replica
+    run_state: SharedRunState
+    warn: Callable[[str], None]
+    """Reports a problem that does not end the run. Thread-safe."""
+    shared_data: SharedData | None = None
+    """None if ranks take equally many steps or have their own data, so that no samples are
+    rebalanced."""
+    is_member: bool = True
+    """False if this rank takes no part in rounds, because the leader of its node does."""
+
+    def __post_init__(self) -> None:
+        self.counters = self.replica.counters
+        self.lifecycle = RunLifecycle(self.group.rank, self.run_state)
+        self.step_timer = StepTimer(self.counters, self.record_interval)
+        self.peer_stats = RankStatusHistory(self.run_state.members, self.group.rank, self.warn)
+        self.interval_callbacks: list[IntervalCallback] = []
+
+    def record_interval(self, kind: str, begin_s: float, end_s: float) -> None:
+        """Passes a timeline interval, such as "compute" or "round", to the callbacks."""
+        for callback in self.interval_callbacks:
+            callback(kind, begin_s, end_s)

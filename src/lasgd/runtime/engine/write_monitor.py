@@ -1,0 +1,185 @@
+"""Tells the write detector which changes of the model come from an optimizer, and warns the user.
+
+Any other change is an external write (core/model/external_writes.py). The monitor runs on the
+training thread.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+from torch import Tensor
+
+from lasgd.common.errors import ConfigurationError
+from lasgd.core.model.external_writes import WINDOW_STEPS
+from lasgd.core.model.write_detector import WriteDetector
+from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.core.tensors.flat_layout import Section, TensorSlot
+from lasgd.runtime.engine.rank_context import RankContext
+
+
+class WriteMonitor:
+    """Checks for external writes before each optimizer step, and accepts the values after it."""
+
+    def __init__(self, context: RankContext, is_enabled: bool, checks_steps: bool):
+        """Creates a monitor, which does nothing unless it `is_enabled`.
+
+        Without `checks_steps`, it checks only before the first step.
+        """
+        self._context = context
+        self._replica = context.replica
+        self._writes = context.replica.writes
+        self._checks_steps = checks_steps
+        self._steps = 0
+        self._has_warned_of_recurrence = False
+        # A CPU copy of the run's model, which exists from `continue_run` to the first step.
+        self._run_weights: tuple[tuple[TensorSlot, ...], Tensor] | None = None
+        self._detector: WriteDetector | None = None  # while it is in use
+        if is_enabled:
+            self._detector = self._writes.detector = WriteDetector(self._replica.layout)
+
+    def accept(self) -> None:
+        """Records the model's current values as the result of training."""
+        if self._detector is not None:
+            self._detector.accept()
+
+    def check(self) -> None:
+        """Counts the tensors that have changed since the latest `accept` as written."""
+        if self._detector is not None:
+            self._detector.check()
+
+    def before_step(self) -> None:
+        """Checks for writes at the start of a local step. The first two calls synchronize."""
+        self._steps += 1
+        self.undo_initial_writes()
+        # A statistic changes before the first step, or else before the second.
+        if self._steps <= 2:
+            self._find_initial_writes()
+        self.check()
+        if self._steps == 1:
+            self._replica.renew_copies()  # the script may have loaded weights since the start
+        if not self._checks_steps:
+            self._detector = None
+
+    def step_done(self) -> None:
+        """Accepts the model's values at the end of a step boundary."""
+        detector = self._detector
+        if detector is None:
+            return
+        if detector.layout is self._replica.layout:
+            detector.accept()
+        else:  # parameters have been unfrozen
+            detector = WriteDetector(self._replica.layout, detector.ignored)
+            self._detector = self._writes.detector = detector
+        while self._writes.recurring:
+            self._warn_of_recurrence(self._writes.recurring.popleft())
+        self._warn_if_undone(after_steps=WINDOW_STEPS)
+
+    def changed_parameters(self) -> list[str]:
+        """Returns the watched parameters that have changed since the latest step. Synchronizes."""
+        if self._detector is None or not self._checks_steps:
+            return []
+        changed = self._detector.wait_changed()
+        return [slot.name for slot in changed if slot.section is not Section.BUFFER]
+
+    # Before the first step
+
+    def continue_run(self) -> None:
+        """Declares that the model now holds the weights of a run that was joined or resumed."""
+        if self._detector is not None:
+            self._detector.accept()
+            self._run_weights = self._replica.layout.slots, self._replica.parameters()
+
+    @torch.no_grad()
+    def undo_initial_writes(self) -> None:
+        """Restores the weights of a joined or resumed run if the script has overwritten them.
+
+        The run's model already contains whatever the script does to its weights before training.
+        This has an effect only once after `continue_run`.
+        """
+        run_weights = self._run_weights
+        self._run_weights = None
+        if run_weights is None or not (written := self._find_initial_writes()):
+            return
+        message = (
+            f"{self._context.lifecycle.where}: the script has overwritten {written[0]!r} after "
+            "this rank had joined or resumed the run"
+        )
+        if not self._checks_steps:  # the replica holds only a copy of the model
+            raise ConfigurationError(
+                f"{message}, which would roll the run back. Load weights before lasgd.attach"
+            )
+        slots, weights = run_weights
+        for slot in slots:
+            slot.values().copy_(weights[slot.begin : slot.end].view(slot.shape))
+        for fragment in self._replica.fragments:
+            self._replica.hooks.on_apply(fragment)
+        self.accept()
+        logging.getLogger("lasgd").warning(
+            f"{message}. The run's weights have been restored. Load initial weights before "
+            "lasgd.attach"
+        )
+
+    def _find_initial_writes(self) -> list[str]:
+        """Returns the written tensors, and stops watching changed buffers other than masks."""
+        if self._detector is None:
+            return []
+        written = []
+        for slot in self._detector.wait_changed():
+            if slot.section is Section.BUFFER and not _is_mask(slot):
+                self._detector.ignored.add(slot.name)
+            else:
+                written.append(slot.name)
+        return written
+
+    # Warnings
+
+    def _warn_of_recurrence(self, slot: TensorSlot) -> None:
+        assert self._detector is not None
+        is_statistic = slot.section is Section.BUFFER and slot.name in self._detector.ignored
+        if is_statistic and _is_mask(slot):
+            self._context.warn(
+                f"the mask {slot.name!r} changes every few steps, so it is averaged like a running "
+                "statistic and gets values between 0 and 1. Register it with persistent=False"
+            )
+        is_unamplified = self._replica.counters.has_requested(RankRequestFlags.RECURRING_WRITES)
+        if is_unamplified and not is_statistic and not self._has_warned_of_recurrence:
+            self._has_warned_of_recurrence = True
+            self._context.warn(
+                f"the script keeps changing {slot.name!r} outside of optimizer.step(), so the run "
+                "continues without outer momentum, which costs accuracy on slow links. Changes in "
+                "nearly every step are averaged like steps: apply a mask or a clamp again after "
+                "the run, and do not load into such tensors. Any other change sends the whole model"
+            )
+
+    def warn_at_end(self) -> None:
+        """Warns of the writes that the final model lacks, wholly or in part."""
+        self._warn_if_undone(after_steps=0)
+        if names := self._writes.too_late:
+            self._context.warn(
+                f"{names[0]!r} was changed or unfrozen in the last steps, so the final average "
+                "mixes it with the values of the other ranks. Call averaging.finish() before "
+                "changing the trained weights"
+            )
+
+    def _warn_if_undone(self, after_steps: int) -> None:
+        """Warns of a write that the leader has not made within `after_steps` of this rank's."""
+        unmatched = self._writes.unmatched
+        counters = self._replica.counters
+        if unmatched is None or counters.local_steps < unmatched[0] + after_steps:
+            return
+        self._writes.unmatched = None
+        if not counters.has_requested(RankRequestFlags.RECURRING_WRITES):
+            self._context.warn(
+                f"this rank's change of {unmatched[1]!r} outside of optimizer.step() was undone, "
+                "because only the leader's changes count. Make it on every rank at the same point "
+                "of training, such as the end of an epoch"
+            )
+
+
+def _is_mask(buffer: TensorSlot) -> bool:
+    """Returns whether a buffer holds zeros, ones and nothing else. Synchronizes."""
+    is_zero = buffer.values() == 0
+    is_one = buffer.values() == 1
+    return bool((is_zero | is_one).all() & is_zero.any() & is_one.any())

@@ -1,0 +1,13 @@
+"""Statistics, metrics logging, and checks that detect problems during a run.
+
+What ranks report to each other travels in the status header of each round (core/status/header.py).
+
+    stats            `Averaging.stats`, and how to add a field to it
+    metrics_logger   `Averaging.log`, and the thread that feeds the run folder and the trackers
+
+The checks are independent of each other:
+
+    watchdogs        a rank takes no local steps, or torchrun was killed
+    round_warnings   the link is too slow, or a round is held up
+    unlike_data      a rank's data is unlike that of the others
+"""

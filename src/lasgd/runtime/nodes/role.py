@@ -1,0 +1,144 @@
+"""The interface of a rank's role, and the usual role, in which a rank averages its own model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from lasgd.algorithms.registry import Algorithm
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.config import AveragingConfig
+from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.core.status.weighting import LocalScaling
+from lasgd.core.tensors.flat_layout import ModelFragment
+from lasgd.runtime.data.shared_samples import BatchSplit
+from lasgd.runtime.engine.rank_context import RankContext
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+
+# Decides at which step the results of averaging take effect in the training loop.
+
+
+class LoopSync(RuntimeComponent):
+    """The synchronization of a lone rank, on which everything takes effect at once.
+
+    The subclasses in step_sync.py defer it until the ranks of a node have exchanged their status.
+    There, every `wait_...` method is collective over the node.
+    """
+
+    def __init__(self, context: RankContext, reset_optimizers: Callable[[], None]):
+        self.loop_state = context.run_state
+        """The progress of the run as the training loop sees it, equal on all ranks of a node."""
+        self._context = context
+        self._reset_optimizers = reset_optimizers
+
+    def local_scaling(self) -> LocalScaling:
+        """Returns what the hyperparameters of this rank's next local step depend on."""
+        return self._context.run_state.local_scaling(self._context.counters)
+
+    def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
+        """Returns whether the corrections of these fragments may be applied now."""
+        return True
+
+    def record_applied(self, fragment: ModelFragment) -> None:
+        """Learns that a correction has changed this fragment of the model."""
+
+    def record_recovery(self) -> None:
+        """Learns that the model has been reset to the mean of the other ranks."""
+        self._reset_optimizers()
+
+    def request_leave(self) -> None:
+        """Makes this rank leave the run. Signal-safe."""
+        self._context.counters.request(RankRequestFlags.LEAVING)
+
+    def wait_attached(self) -> None:
+        """Gives all ranks of the node the initial model and state."""
+
+    def wait_before_step(self) -> None:
+        """Prepares an optimizer step."""
+
+    def wait_synchronized(self) -> None:
+        """Exchanges the status with the other ranks of the node, outside of a step boundary."""
+
+    def wait_mean_distributed(
+        self, model: nn.Module, state: dict[str, Tensor], mean: Tensor | None
+    ) -> None:
+        """Writes the leader's flat `mean` into `state`, a copy of the state dict of `model`."""
+
+    def wait_loop_ended(self) -> None:
+        """Passes the last local steps and requests to the leader, before the run ends."""
+
+    def wait_ended(self) -> None:
+        """Distributes the final average, if there is one, and the final state of the run."""
+
+
+class Role:
+    """Everything that depends on whether a rank is alone or belongs to a multi-GPU node.
+
+    The defaults are those of a lone rank. On a node, the `wait_...` methods are collective.
+    """
+
+    is_member = True
+    """Whether this rank takes part in rounds."""
+    is_alone = True
+    """Whether the rank may change its model, its layout and its gradients without other ranks."""
+    averages_a_copy = False
+    """Whether `averaged` is a copy that is updated from the trained model only when needed."""
+    batch_split: BatchSplit | None = None
+    """How the ranks of a node divide the batches that they draw as one member."""
+
+    def __init__(self, model: nn.Module):
+        self.model = model
+        """The model as the script has passed it, possibly wrapped with DDP."""
+        self.module = model
+        """The model without its DDP wrapper."""
+        self.averaged = model
+        """The module whose tensors this rank sends."""
+        self.whole = model
+        """The module that this rank saves."""
+
+    # While attaching
+
+    def check(self, algorithm: Algorithm, has_group: bool) -> None:
+        """Raises ConfigurationError if this role does not support these arguments of `attach`."""
+
+    def wait_batch_size(self, batch_size: int) -> int:
+        """Returns the samples per step of the member, given those of this rank."""
+        return batch_size
+
+    def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
+        """Returns the group of the members. `connect` returns that of a lone rank."""
+        return connect()
+
+    def wait_members(self, group: RankGroup) -> None:
+        """Makes `group` show the current members on all ranks of the node."""
+
+    def wait_first(self, topic: str, value: Any) -> Any:
+        """Returns the JSON-serializable `value` of local rank 0."""
+        return value
+
+    def wait_loaded(self) -> None:
+        """Updates `averaged` after all ranks have loaded a checkpoint into `module`."""
+
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
+        """Returns the object that synchronizes the training loop with the results of rounds."""
+        return LoopSync(context, reset_optimizers)
+
+    # During the run
+
+    def rank_in(self, group: RankGroup) -> int:
+        """Returns the rank of this process, which is unique in the run."""
+        return group.rank
+
+    def data_shard(self, group: RankGroup, members: Sequence[int]) -> tuple[int, int]:
+        """Returns the index of this process among all processes, and their number."""
+        index = members.index(group.rank) if group.rank in members else 0
+        return index, len(members)
+
+    def trained_tensor(self, averaged: Tensor) -> Tensor:
+        """Returns the tensor of `module` for which a tensor of `averaged` stands."""
+        return averaged
+
+    def close(self, reason: str | None = None) -> None:
+        """Disconnects from the other ranks of the node, whose errors quote `reason`."""

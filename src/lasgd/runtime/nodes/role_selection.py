@@ -1,0 +1,245 @@
+"""Chooses the role of a rank from the way in which its model is wrapped or sharded."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from lasgd.algorithms.registry import Algorithm
+from lasgd.common.devices import CPU
+from lasgd.common.errors import ConfigurationError
+from lasgd.communication.rendezvous.group import RankGroup
+from lasgd.communication.rendezvous.torchrun import is_single_host, single_rank, wait_peers
+from lasgd.communication.transport.gloo import GlooTransport
+from lasgd.communication.transport.peers import Peers
+from lasgd.config import AveragingConfig
+from lasgd.core.tensors.dtensors import is_dtensor
+from lasgd.runtime.data.shared_samples import BatchSplit
+from lasgd.runtime.engine.rank_context import RankContext
+from lasgd.runtime.nodes.local_group import MultiGpuNode
+from lasgd.runtime.nodes.role import LoopSync, Role
+from lasgd.runtime.nodes.step_sync import FollowerSync, NodeSync
+from lasgd.runtime.nodes.weight_copies import NodeWeights
+
+# The roles of the ranks of a multi-GPU node.
+
+
+class NodeRank(Role):
+    """What all ranks of a node have in common. It takes ownership of `node`."""
+
+    is_alone = False
+
+    def __init__(
+        self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig, weights: NodeWeights
+    ):
+        super().__init__(model)
+        self.node = node
+        self.weights = weights
+        self.module = node.module
+        self.whole = weights.whole
+        self.averaged = weights.whole
+        self.averages_a_copy = weights.is_sharded
+        self.batch_split = BatchSplit(node.local_rank, len(node.ranks), node.wait_first)
+        self._is_elastic = bool(config.lighthouse)
+
+    def check(self, algorithm: Algorithm, has_group: bool) -> None:
+        """Raises ConfigurationError for a baseline algorithm, or for a group that it cannot use."""
+        if not algorithm.supports_fragments:
+            raise ConfigurationError(
+                f"{algorithm.name} averages whole replicas; only lasgd averages nodes of several "
+                "ranks"
+            )
+        connects_to_lighthouse = self._is_elastic and self.is_member
+        if has_group and not connects_to_lighthouse:
+            raise ConfigurationError(
+                "nodes of several ranks create their own groups; remove the argument `group`"
+            )
+
+    def wait_batch_size(self, batch_size: int) -> int:
+        """Returns the sum of the batch sizes of the node's ranks."""
+        return sum(self.node.wait_gathered("batch_size", batch_size))
+
+    def wait_members(self, group: RankGroup) -> None:
+        """Sends the members to the followers."""
+        self.node.wait_gathered("members", [group.members, group.is_joining])
+
+    def wait_first(self, topic: str, value: Any) -> Any:
+        """Returns the JSON-serializable `value` of local rank 0."""
+        return self.node.wait_first(topic, value)
+
+    def wait_loaded(self) -> None:
+        """Updates the leader's copy of a sharded model."""
+        self.weights.wait_collected()
+
+    def rank_in(self, group: RankGroup) -> int:
+        """Returns the rank of this process. The node is a member under that of its leader."""
+        return self.node.rank
+
+    def data_shard(self, group: RankGroup, members: Sequence[int]) -> tuple[int, int]:
+        """Returns the index of this process among all processes, and their number."""
+        if not self._is_elastic:
+            return self.node.rank, sum(map(len, self.node.nodes))
+        # The sizes of other machines are unknown in an elastic run, and assumed to be equal.
+        index, count = super().data_shard(group, members)
+        size = len(self.node.ranks)
+        return index * size + self.node.local_rank, count * size
+
+    def trained_tensor(self, averaged: Tensor) -> Tensor:
+        """Returns the tensor of `module` for which a tensor of the leader's copy stands."""
+        return self.weights.originals.get(id(averaged), averaged)
+
+    def close(self, reason: str | None = None) -> None:
+        """Disconnects from the other ranks of the node, whose errors quote `reason`."""
+        self.node.close(reason)
+
+
+class NodeLeader(NodeRank):
+    """Local rank 0, which is the member of the run and distributes the results to its followers."""
+
+    def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
+        """Connects to the other members, and tells the followers their ranks and the members."""
+        group = connect() if self._is_elastic else self.node.wait_static_group(config)
+
+        def assign(proposed: list[int]) -> list[int]:
+            # Followers need ranks that no other process has, for their seeds and their files.
+            return [group.rank, *map(group.rendezvous.reserve_rank, proposed[1:])]
+
+        try:
+            self.node.wait_ranks_assigned(config, assign)
+            self.wait_members(group)
+        except BaseException as error:
+            group.leave(f"{type(error).__name__}: {error}")
+            raise
+        return group
+
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
+        """Returns the synchronization that distributes corrections to the followers."""
+        return NodeSync(context, reset_optimizers, self.node, self.weights)
+
+
+class NodeFollower(NodeRank):
+    """A rank that takes no part in rounds. Its replica holds only a placeholder."""
+
+    is_member = False
+
+    def __init__(
+        self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig, weights: NodeWeights
+    ):
+        super().__init__(model, node, config, weights)
+        # A replica needs a parameter. On the host, it needs no streams or pinned memory either.
+        self.averaged = nn.ParameterDict({"placeholder": torch.zeros(1, device=CPU)})
+
+    def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
+        """Returns a group without connections that shows the leader's rank and members."""
+        leader, *_ = self.node.wait_ranks_assigned(config, lambda proposed: None)
+        unconnected = GlooTransport(single_rank(), config.start_timeout_s)
+        group = RankGroup.from_transport(unconnected, [leader])
+        group.is_elastic = self._is_elastic
+        self.wait_members(group)
+        return group
+
+    def wait_members(self, group: RankGroup) -> None:
+        """Makes `group` show the leader's members, and whether the node is joining."""
+        members, is_joining = self.node.wait_first("members", None)
+        group.rendezvous.mirror_leader(members, is_joining)
+
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
+        """Returns the synchronization that receives corrections from the leader."""
+        return FollowerSync(context, reset_optimizers, self.node, self.weights)
+
+
+class _Wrapping(NamedTuple):
+    """How a model is trained synchronously, with DDP or fully_shard."""
+
+    module: nn.Module
+    process_group: dist.ProcessGroup
+    is_sharded: bool
+    has_mesh: bool
+
+
+def wait_role(model: nn.Module, config: AveragingConfig) -> Role:
+    """Returns this rank's role. Collective if `model` spans a node. Raises ConfigurationError."""
+    wrapping = _find_wrapping(model)
+    if wrapping is None or not _is_node(wrapping, config):
+        return Role(model)
+    module, process_group, is_sharded, _ = wrapping
+    world = wait_peers(config.start_timeout_s)
+    return wait_node_role(model, module, process_group, world, config, is_sharded)
+
+
+def wait_node_role(
+    model: nn.Module,
+    module: nn.Module,
+    process_group: dist.ProcessGroup,
+    world: Peers,
+    config: AveragingConfig,
+    is_sharded: bool = False,
+) -> Role:
+    """Returns the role of a rank in the node of `process_group`. Collective over `world`."""
+    node = MultiGpuNode(module, process_group, world, config.start_timeout_s)
+    weights = NodeWeights(module, process_group, is_sharded)
+    if node.local_rank == 0:
+        return NodeLeader(model, node, config, weights)
+    return NodeFollower(model, node, config, weights)
+
+
+def _find_wrapping(model: Any) -> _Wrapping | None:
+    model = getattr(model, "_orig_mod", model)  # unwraps torch.compile
+    if isinstance(model, DistributedDataParallel):
+        if model.process_group is None:
+            return None
+        has_mesh = hasattr(model, "device_mesh")
+        return _Wrapping(model.module, model.process_group, is_sharded=False, has_mesh=has_mesh)
+    if not isinstance(model, nn.Module):  # the validation of the model reports it
+        return None
+    mesh = _mesh_of(model)
+    if mesh is None:
+        return None
+    return _Wrapping(model, mesh.get_group(), is_sharded=True, has_mesh=True)
+
+
+def _is_node(wrapping: _Wrapping, config: AveragingConfig) -> bool:
+    """Returns False for a wrapper over all ranks of a static run, which lasgd should replace."""
+    world_size = dist.get_world_size()
+    if config.lighthouse or dist.get_world_size(wrapping.process_group) != world_size:
+        return True
+    # A script that was written for several nodes should also run on a single one.
+    if not (wrapping.has_mesh and is_single_host(world_size)):
+        return False
+    if dist.get_rank() == 0:
+        logging.getLogger("lasgd").warning(
+            "all ranks are on one node and wait for each other in every step, so nothing is "
+            "averaged in the background. With several nodes, or a mesh of smaller ones, lasgd "
+            "averages between them"
+        )
+    return True
+
+
+def _mesh_of(model: nn.Module) -> Any:
+    """Returns the device mesh of a sharded model, or None.
+
+    Raises ConfigurationError unless it is a single 1-D mesh.
+    """
+    meshes = {}
+    for parameter in model.parameters():
+        mesh = getattr(parameter, "device_mesh", None)
+        if mesh is not None:
+            meshes[id(mesh)] = mesh
+    if not meshes:
+        return None
+    mesh = next(iter(meshes.values()))
+    has_unsharded = not all(map(is_dtensor, model.parameters()))
+    if len(meshes) > 1 or mesh.ndim > 1 or has_unsharded:
+        raise ConfigurationError(
+            "the model is sharded in several ways. Shard all of it, with fully_shard(model, "
+            "mesh=...) on the root module, over the ranks of one node, such as "
+            "mesh=init_device_mesh(device, (nodes, ranks), mesh_dim_names=('nodes', "
+            "'ranks'))['ranks']"
+        )
+    return mesh

@@ -1,0 +1,181 @@
+"""Takes a rank from the end of its training loop to the final average."""
+
+from __future__ import annotations
+
+import time
+import warnings
+
+from lasgd.common.errors import ConfigurationError, InternalError
+from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.runtime.membership.final_rounds import wait_equal_buffers
+from lasgd.runtime.run_plan import RunPlan
+from lasgd.runtime.workers import RankWorkers
+
+WARN_AFTER_IDLE_STEPS = 10
+"""A rank warns if its loop has ended and it has waited for others for this many step durations."""
+LOOP_ADVICE = (
+    "Loop over your data with `for batch in averaging.batches(loader)`, which ends when the budget "
+    "is used, and set no limit of your own"
+)
+
+
+class RunEnding:
+    """Finishes the run on one rank. Only the training thread calls its methods."""
+
+    def __init__(self, plan: RunPlan, workers: RankWorkers):
+        self.has_finished = False
+        """Whether the run has ended, and the model holds the final average if there is one."""
+        self.has_warned_of_idling = False
+        self._plan = plan
+        self._workers = workers
+        self._algorithm = plan.algorithm
+        self._communicator = workers.communicator
+        self._loop_state = workers.sync.loop_state
+        self._lifecycle = workers.context.lifecycle
+        self._run_state = workers.context.run_state
+        self._replica = workers.context.replica
+        self._counters = self._replica.counters
+
+    def wait_finished(self) -> None:
+        """Keeps averaging until all ranks have finished, and applies the final average once."""
+        if self.has_finished:
+            return
+        phase = self._lifecycle.phase
+        if phase in (LifecyclePhase.READY, LifecyclePhase.CLOSED):
+            raise ConfigurationError(
+                f"call wait_end between start and close; this averaging is {phase.value}"
+            )
+        self._workers.sync.wait_loop_ended()
+        self._hand_over_model()
+        self._end_local_steps()
+
+        begin_s = time.perf_counter()
+        self._wait_communicator(begin_s + max(1.0, WARN_AFTER_IDLE_STEPS * self._counters.step_s))
+        self._lifecycle.raise_failure()
+        self._wait_final_weights()
+        self.has_finished = True
+        end_s = self._communicator.end_agreed_s or begin_s
+        self._counters.add_wait(max(0.0, end_s - begin_s))
+
+        if self._run_state.end is not EndReason.DEPARTED:
+            for component in self._workers.components:
+                component.wait_finalized()
+        self._warn_of_unused_budget()
+
+    def warn_if_unfinished(self) -> None:
+        """Warns if the process exits after training without having waited for the final average."""
+        if not self.has_finished and self._counters.local_steps:
+            warnings.warn(
+                f"{self._lifecycle.where}: the script ended without averaging.finish(), at "
+                f"{self._run_state.progress:.1%} of the budget. The final average is missing, so "
+                f"the ranks' models differ. {LOOP_ADVICE}",
+                stacklevel=2,
+            )
+
+    def _hand_over_model(self) -> None:
+        """Gives the communicator all that it lacks of this rank's local steps."""
+        averages_in_background = self._algorithm.communicate and not self._algorithm.uses_p2p
+        if averages_in_background:
+            self._workers.write_monitor.undo_initial_writes()  # if the rank has taken no step
+            if self._replica.store.is_released:
+                self._warn_of_late_writes()
+            self._workers.write_monitor.check()
+            self._replica.final.release()
+        self._communicator.has_loop_ended.set()
+
+    def _warn_of_late_writes(self) -> None:
+        if names := self._workers.write_monitor.changed_parameters():
+            self._workers.warn(
+                f"{names[0]!r} was written after the final average had begun, which overwrites it. "
+                "Call averaging.finish() before changing the trained weights"
+            )
+
+    def _end_local_steps(self) -> None:
+        """Tells the other ranks that this one takes no more steps."""
+        self._counters.record_loop_end()
+        if not self._algorithm.shares_run_state:
+            self._run_state.update_locally(self._counters)
+        # A rank that has never stepped must still take part in rounds.
+        for component in self._workers.components:
+            component.begin()
+        if self._algorithm.communicate is None or self._algorithm.uses_p2p:
+            self._run_compute_to_end()
+
+    def _run_compute_to_end(self) -> None:
+        """Runs `compute` without gradients, because other ranks depend on its communication."""
+        steps = self._workers.steps
+        if not steps.has_ended and not self._algorithm.supports_uneven_steps:
+            raise ConfigurationError(
+                f"{self._lifecycle.where}: its loop has ended after {self._counters.samples:,} "
+                f"samples, but {self._algorithm.name} needs every rank in every step until the run "
+                f"finishes. {LOOP_ADVICE}"
+            )
+        if not self._algorithm.must_run_after_leaving:
+            ended = self._communicator.ended
+            while self._run_state.end is None and not ended.wait(POLL_INTERVAL_S):
+                self._lifecycle.raise_failure()
+        while not steps.has_ended:
+            self._lifecycle.raise_failure()
+            steps.advance()
+
+    def _wait_communicator(self, warn_at_s: float) -> None:
+        """Waits until the communicator has ended. Each of its rounds has a timeout."""
+        communicator = self._communicator
+        while not communicator.ended.wait(POLL_INTERVAL_S):
+            self._replica.reader.serve()
+            where = self._lifecycle.where
+            if not communicator.is_alive and not communicator.ended.is_set():
+                raise InternalError(f"{where}: the communicator's thread is gone")
+            is_idle = self._loop_state.end is None and not self._counters.is_leaving
+            if is_idle and not self.has_warned_of_idling and time.perf_counter() > warn_at_s:
+                self.has_warned_of_idling = True
+                warnings.warn(
+                    f"{where}: its loop has ended at {self._run_state.progress:.1%} of the budget, "
+                    f"so it is idle until the other ranks finish. {LOOP_ADVICE}",
+                    stacklevel=4,
+                )
+
+    def _wait_final_weights(self) -> None:
+        replica = self._replica
+        if self._run_state.has_final_average:
+            replica.final.apply()
+            self._workers.write_monitor.warn_at_end()
+            self._wait_equal_buffers()
+        elif self._plan.role.is_alone and replica.store.is_released and replica.is_healthy:
+            # Without a final average, these are the rank's own weights with their last corrections.
+            replica.final.apply()
+        self._workers.sync.wait_ended()
+
+    def _wait_equal_buffers(self) -> None:
+        plan = self._plan
+        if self._workers.ddp is not None:
+            self._workers.ddp.wait_equal_buffers()
+        elif self._algorithm.shares_run_state and plan.role.is_member:
+            has_stepped = self._counters.local_steps > 0
+            layout = self._replica.layout
+            model = plan.role.averaged
+            timeout_s = plan.config.start_timeout_s  # frozen parameters may take long to compare
+            if names := wait_equal_buffers(plan.group, model, layout, has_stepped, timeout_s):
+                self._workers.warn(
+                    f"the buffer {names[0]!r} cannot be averaged, so the ranks have trained with "
+                    "different values, and the final model has those of one rank. That is harmless "
+                    "for statistics. Fill a constant before lasgd.attach, and give a mask a "
+                    "floating-point type"
+                )
+
+    def _warn_of_unused_budget(self) -> None:
+        state = self._run_state
+        end = self._loop_state.end or state.end
+        if end is not EndReason.LEFT:
+            return
+        if state.budget.samples is None:
+            used = f"{state.elapsed_s:,.0f} of {state.budget.seconds:,.0f} seconds"
+        else:
+            used = f"{state.samples:,} of {state.budget.samples:,} samples"
+        warnings.warn(
+            f"the run has ended after {used} ({state.progress:.1%} of the budget), because every "
+            f"rank's loop had ended. {LOOP_ADVICE}",
+            stacklevel=4,
+        )

@@ -1,0 +1,433 @@
+"""Creates the replica, the background threads and the monitors of one rank, and connects them."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from lasgd.common import devices
+from lasgd.common.errors import ConfigurationError, format_count
+from lasgd.common.rank_state_file import detail_level
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.agreement.timeouts import THREAD_TIMEOUT_S
+from lasgd.core.model.fragment_store import estimate_device_bytes
+from lasgd.core.model.hooks import NO_HOOKS, ReplicaHooks, TensorTest
+from lasgd.core.model.replica import Replica
+from lasgd.core.status.health import WARM_UP_STEPS
+from lasgd.core.status.rank_counters import RankCounters
+from lasgd.core.status.weighting import SizeWeighting
+from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.runtime.data.shared_samples import SharedData
+from lasgd.runtime.engine.averager import Averager, CompressingAverager
+from lasgd.runtime.engine.communicator import Communicator
+from lasgd.runtime.engine.gradient_sync import DDPGradientSync, GradientSyncedReplica
+from lasgd.runtime.engine.p2p_worker import P2PWorker
+from lasgd.runtime.engine.rank_context import RankContext
+from lasgd.runtime.engine.rounds import RoundExecutor
+from lasgd.runtime.engine.step_driver import StepDriver
+from lasgd.runtime.engine.write_monitor import WriteMonitor
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.membership.frozen_weights import FrozenWeightServer, TrainedParameterMonitor
+from lasgd.runtime.membership.initial_sync import sent_to_joining_ranks
+from lasgd.runtime.membership.manager import MembershipManager
+from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
+from lasgd.runtime.monitoring.stats import TrainingStats, stats
+from lasgd.runtime.monitoring.unlike_data import UnlikeDataWarning
+from lasgd.runtime.monitoring.watchdogs import ParentWatchdog
+from lasgd.runtime.optimizer.drift_correction import DriftCorrection
+from lasgd.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
+from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
+from lasgd.runtime.optimizer.step_hooks import clear_state
+from lasgd.runtime.run_plan import RunPlan
+
+# Decides whether the residual and the latest mean of a GPU model are on the GPU or on the host.
+#
+# Rounds are faster on the GPU, but its memory belongs to the script. Each rank decides once and by
+# itself, because the results do not depend on the place.
+
+
+MAX_USE = 0.75
+"""The fraction of the GPU's memory that the process may reach with the averages. The rest is a
+margin for longer samples and for evaluations."""
+MAX_SHARE_BEFORE_TRAINING = 0.05
+"""The fraction that the averages may take while the needs of the script are unknown."""
+
+
+def should_offload(layout: FlatLayout, averages_on: str, fragments: int) -> bool:
+    """Returns whether a new replica keeps its averages on the host, and its model on a GPU.
+
+    Raises ConfigurationError if the averages must be on a device that does not support that.
+    """
+    device = layout.device
+    if device.type == "cpu":
+        return False
+    if not devices.can_average_on(device):
+        if averages_on == "device":
+            raise ConfigurationError(
+                f"averages_on='device' is not possible on {devices.device_name(device)}, because "
+                "it needs float64, denormal numbers and a second stream. Use 'auto'"
+            )
+        return True
+    if averages_on != "auto":
+        return averages_on == "host"
+    memory = devices.read_memory(device)
+    if memory is None:
+        return True
+    needed_bytes = estimate_device_bytes(layout, fragments)
+    if needed_bytes > MAX_SHARE_BEFORE_TRAINING * memory.capacity_bytes:
+        return True
+    return memory.peak_reserved_bytes + needed_bytes > MAX_USE * memory.capacity_bytes
+
+
+class RankWorkers:
+    """The objects that average one rank's model. They reach each other through its methods."""
+
+    def __init__(
+        self,
+        plan: RunPlan,
+        batch_sizes: Mapping[int, int],
+        tensors_in_use: Callable[[], TensorTest | None],
+    ):
+        """Creates everything and opens the algorithm's connections, but starts no thread.
+
+        Collective. `batch_sizes` has the samples per step of each initial member.
+        """
+        self._plan = plan
+        self._has_peers = plan.group.planned_world_size > 1
+        self.optimizers = list(plan.optimizers)
+        self.components: list[RuntimeComponent] = []
+        """Everything that is started, finalized and closed with the run, in that order."""
+        self.override: HyperparameterOverride | None = None
+        self._drift_correction: DriftCorrection | None = None
+        self._on_mean = NO_HOOKS.on_mean
+
+        self.context = self._create_context(batch_sizes, tensors_in_use)
+        self._replica = self.context.replica
+        self.sync = plan.role.create_sync(self.context, self._reset_optimizers)
+        self._create_rounds()
+        self._create_step_components()
+        # Components that are added from here on do nothing at step boundaries.
+        self.steps = StepDriver(self.context, tuple(self.components))
+        self._create_monitors()
+        if plan.adapts_steps:
+            self._create_override()
+        self._create_optimizer_probes()
+        if self._has_peers and not plan.node_sizes:  # these concern arguments of `attach`
+            self._log_hyperparameters()
+            self._create_drift_correction()
+
+    # Construction
+
+    def _create_context(
+        self, batch_sizes: Mapping[int, int], tensors_in_use: Callable[[], TensorTest | None]
+    ) -> RankContext:
+        plan = self._plan
+        run_state = _create_run_state(plan)
+        hooks = ReplicaHooks(
+            on_recovery=lambda: self.sync.record_recovery(),
+            on_apply=lambda fragment: self.sync.record_applied(fragment),
+            may_merge=lambda pending: self.sync.may_merge(pending),
+            tensors_in_use=tensors_in_use,
+            on_mean=lambda views, get_mean: self._on_mean(views, get_mean),
+            momentum_limit=self._momentum_limit,
+            extra_gain=self._extra_gain,
+            lr_scale=lambda: self.sync.local_scaling().lr_scale,
+            training_stage=self._training_stage,
+        )
+        replica = _create_replica(
+            plan, hooks, sends_from_device=run_state.round_format.may_compress
+        )
+
+        shared_data = None
+        if plan.algorithm.supports_elastic:
+            shared_data = SharedData(
+                run_state,
+                replica.counters,
+                batch_sizes,
+                split=plan.role.batch_split,
+                has_begun=lambda: self.communicator.has_begun,
+            )
+        return RankContext(
+            plan.algorithm,
+            plan.config,
+            plan.timeout_s,
+            plan.group,
+            replica,
+            run_state,
+            self.warn,
+            shared_data,
+            plan.role.is_member,
+        )
+
+    def _create_rounds(self) -> None:
+        """Creates what runs on the communicator thread."""
+        plan = self._plan
+        context = self.context
+        replica = context.replica
+        self.write_monitor = WriteMonitor(
+            context,
+            is_enabled=plan.algorithm.supports_fragments and plan.role.is_member,
+            # A copy changes whenever it is updated, so only its first state can be checked.
+            checks_steps=not plan.role.averages_a_copy,
+        )
+        if replica.sends_from_device:  # which it does if rounds may be compressed
+            self.averager: Averager = CompressingAverager(plan.group, replica, context.run_state)
+        else:
+            self.averager = Averager(plan.group, replica)
+        self.trained_parameters = TrainedParameterMonitor(
+            plan.role.model,
+            self.optimizers,
+            replica,
+            context.lifecycle,
+            extends=plan.algorithm.supports_fragments and plan.role.is_alone,
+        )
+        membership = MembershipManager(
+            plan.group,
+            replica,
+            context.run_state,
+            plan.config.start_timeout_s,
+            on_members=self._set_members,
+            on_layout=self.averager.follow_replica,
+            find_unfrozen=self.trained_parameters.find,
+        )
+        self.rounds = RoundExecutor(context, self.averager, membership)
+        self.communicator = Communicator(context, self.rounds, membership)
+
+    def _create_step_components(self) -> None:
+        """Creates the components that are called at every optimizer step."""
+        plan = self._plan
+        context = self.context
+        group = plan.group
+
+        blocking_rounds = self.communicator.blocking_rounds
+        self.ddp: DDPGradientSync | None = None
+        if plan.config.ddp:  # it comes first, to handle all-reduces in place of `blocking_rounds`
+            self.ddp = DDPGradientSync(context, plan.role.model, blocking_rounds, group.transport)
+            self.components.append(self.ddp)
+        self.components.append(self.communicator)
+        self.components.append(blocking_rounds)
+
+        leave = self.sync.request_leave if group.is_elastic else None
+        self.components.append(ParentWatchdog(context.counters, group.rank, leave))
+        self.components.append(self.trained_parameters)
+        if group.rendezvous.messenger:
+            self.components.append(self._create_weight_server())
+        self.components.append(self.sync)
+
+        self.p2p = None
+        if plan.algorithm.uses_p2p:
+            self.p2p = group.transport.wait_p2p(plan.config.start_timeout_s)
+            self.components.append(P2PWorker(context, self.p2p))
+
+    def _create_weight_server(self) -> FrozenWeightServer:
+        plan = self._plan
+        frozen = sent_to_joining_ranks(plan.role.averaged, plan.layout)
+        return FrozenWeightServer(
+            plan.group,
+            plan.role.averaged,
+            frozen,
+            self._replica.reader,
+            self.context.lifecycle,
+            self.context.peer_stats,
+            transfer_timeout_s=plan.config.start_timeout_s,
+            close_timeout_s=plan.timeout_s,
+        )
+
+    def _create_monitors(self) -> None:
+        context = self.context
+        self.metrics_logger = MetricsLogger(
+            context.counters,
+            self.stats,
+            samples=lambda: context.run_state.samples,
+            warn=self._plan.warn,
+        )
+        self.components.append(self.metrics_logger)
+
+    def _create_override(self) -> None:
+        plan = self._plan
+        parameters = plan.role.module.named_parameters()
+        self.override = HyperparameterOverride(
+            self.optimizers,
+            self.sync.local_scaling,
+            plan.algorithm.outer_momentum,
+            plan.algorithm.boost,
+            limits_momentum="outer_momentum" not in (plan.config.algorithm_settings or {}),
+            low_precision=plan.low_precision,
+            local=[parameter for name, parameter in parameters if name in plan.layout.local],
+        )
+        self.components.append(self.override)
+
+    def _create_optimizer_probes(self) -> None:
+        """Checks how each custom optimizer changes the parameters."""
+        if self._plan.algorithm.averages_gradients or not self._has_peers:
+            return
+        for optimizer in self.optimizers:
+            if is_from_torch(optimizer):
+                continue
+            probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
+            self.components.append(probe)
+
+    def _create_drift_correction(self) -> None:
+        weighting = self.context.run_state.shard_weighting
+        # The ranks of a node must keep equal gradients, but only its leader knows the drift.
+        if weighting is not None and self._plan.role.is_alone:
+            self._drift_correction = DriftCorrection(self.optimizers, self._replica, weighting)
+            self.components.append(self._drift_correction)
+            self._on_mean = self._drift_correction.add_drift
+        elif self._plan.weighting is None and self._plan.can_weight:
+            round_format = self.context.run_state.round_format
+            self._on_mean = UnlikeDataWarning(self._replica, round_format, self.warn).add
+
+    def _log_hyperparameters(self) -> None:
+        group = self._plan.group
+        if group.rank == group.members[0] and self._plan.role.is_member:
+            logger = logging.getLogger("lasgd.hyperparameters")
+            logger.log(detail_level(), self._describe_hyperparameters())
+
+    def _describe_hyperparameters(self) -> str:
+        algorithm = self._plan.algorithm
+        ranks = format_count(self._plan.group.world_size, "rank")
+        start = f"{algorithm.name} on {ranks}: each steps"
+        if self.override is None:
+            return (
+                f"{start} with your hyperparameters, and the outer momentum is "
+                f"{algorithm.outer_momentum:g}"
+            )
+        groups = []
+        for optimizer in self.optimizers:
+            for index in range(len(optimizer.param_groups)):
+                groups.append(self.override.describe(optimizer, index))
+        description = f"{start} {'; '.join(dict.fromkeys(groups))}"
+        return f"{description}. Pass adapt_steps=False to use your values unchanged"
+
+    # Called by the runtime
+
+    def start(self) -> None:
+        """Starts the algorithm, the run's clock and the background threads."""
+        self.context.lifecycle.move("start")
+        self.steps.start()
+        self.context.counters.start_clock(time.perf_counter())
+        for component in self.components:
+            component.start()
+
+    def before_step(self) -> None:
+        """Prepares a local step whose gradient has been computed."""
+        self.sync.wait_before_step()
+        self.write_monitor.before_step()
+        self.steps.gradient_done()
+
+    def after_step(self, skipped: int) -> None:
+        """Runs the step boundary. `skipped` is the number of local steps that count no batch."""
+        # The algorithm applies the pending corrections, and hands over the next fragments.
+        self.steps.step_done(time.perf_counter(), skipped)
+        self.write_monitor.step_done()
+
+    def close(self, reason: str | None = None) -> None:
+        """Disconnects and joins the threads. The errors of other ranks quote `reason`."""
+        for component in self.components:
+            component.close()
+        self.context.lifecycle.move("close")
+        self.steps.close()
+        # Leaving fails a pending collective, so that the communicator can exit and be joined.
+        self._plan.group.leave(reason)
+        self._plan.role.close(reason)
+        for component in self.components:
+            component.wait_closed(THREAD_TIMEOUT_S)
+
+    def warn(self, message: str) -> None:
+        """Reports a problem that does not end the run. Thread-safe."""
+        self.metrics_logger.warn(message)
+
+    def poll(self) -> None:
+        """Raises a background thread's failure, and copies the weights that one is waiting for.
+
+        Every loop in which the training thread waits for the run must call it.
+        """
+        self.context.lifecycle.raise_failure()
+        self._replica.reader.serve()
+
+    def stats(self) -> TrainingStats:
+        """Returns the current statistics of the run and of all ranks. Thread-safe."""
+        context = self.context
+        group = context.group
+        return stats(
+            group.rank, context.replica, context.run_state, context.peer_stats, group.links()
+        )
+
+    # Called by the workers
+
+    def _set_members(self, members: Sequence[int]) -> None:
+        """Passes on a membership change, on the communicator thread and before the next round."""
+        self.averager.set_members(members)
+        self.context.peer_stats.set_members(members)
+        if self._drift_correction is not None:
+            self._drift_correction.set_members(members)
+
+    @torch.no_grad()
+    def _reset_optimizers(self) -> None:
+        """Clears the optimizer state, which belongs to weights that have just been replaced."""
+        context = self.context
+        has_lost_training = context.counters.local_steps > 0  # unlike a rank that is new to the run
+        if has_lost_training and context.is_member:
+            health = self._replica.recovery.latest_reason
+            reason = "missed rounds" if health.is_joining else health.description
+            logging.getLogger("lasgd").warning(
+                f"{context.lifecycle.where}: this rank {reason}. Its weights have been reset to "
+                "the mean of the other ranks, and its optimizer state has been cleared"
+            )
+        for optimizer in self.optimizers:
+            clear_state(optimizer)
+
+    def _momentum_limit(self, parameter: Tensor) -> float:
+        if self.override is None:
+            return math.inf
+        return self.override.outer_momentum_of(self._plan.role.trained_tensor(parameter))
+
+    def _extra_gain(self) -> float:
+        return 1.0 if self.override is None else self.override.extra_gain()
+
+    def _training_stage(self) -> tuple[int, int]:
+        trained_parameters = sum(len(optimizer.state) for optimizer in self.optimizers)
+        return trained_parameters, min(self.context.counters.local_steps, WARM_UP_STEPS)
+
+
+def _create_run_state(plan: RunPlan) -> SharedRunState:
+    config = plan.config
+    can_weight = plan.adapts_steps and plan.can_weight
+    is_by_shard = plan.weighting == "shard"
+    return SharedRunState(
+        plan.group.world_size,
+        samples=plan.samples,
+        seconds=plan.seconds,
+        wire=config.wire,
+        steps_per_round=plan.algorithm.steps_per_round(config.steps_per_round),
+        fragments=plan.fragments,
+        model_size=(plan.layout.size, plan.layout.dtype.itemsize),
+        is_local=plan.group.is_local,
+        members=plan.group.members,
+        weights_by_speed=can_weight and not is_by_shard,
+        weights_by_shard=can_weight and is_by_shard,
+        has_outer_momentum=plan.algorithm.outer_momentum > 0,
+        speeds=SizeWeighting(plan.node_sizes) if plan.node_sizes else None,
+    )
+
+
+def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:
+    """Returns the replica. Its latest mean is the model, which must be equal on all ranks."""
+    fragments = plan.fragments
+    on_host = should_offload(plan.layout, plan.config.averages_on, fragments)
+    replica_class = GradientSyncedReplica if plan.config.ddp else Replica
+    return replica_class(
+        plan.layout,
+        RankCounters(plan.batch_size, plan.group.rank),
+        fragments,
+        keeps_mean=plan.algorithm.supports_fragments or plan.group.is_elastic,
+        averages_on_host=on_host,
+        sends_from_device=sends_from_device,
+        hooks=hooks,
+    )

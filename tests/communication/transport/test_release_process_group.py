@@ -1,0 +1,52 @@
+"""A process group is let go of while a collective is on its way: the process must go on."""
+
+from __future__ import annotations
+
+import pytest
+
+from training_runs import Command, running
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+# Rank 1 never takes part, so the collective ends by its time-out of four seconds, on Gloo's thread,
+# after the group was let go of.
+SCRIPT = """
+import tempfile, threading, time
+from datetime import timedelta
+import torch
+import torch.distributed as dist
+from lasgd.communication.transport.gloo_process_group import release_process_group
+
+store = dist.FileStore(tempfile.mktemp(), 2)
+groups = [None, None]
+
+def make(rank):
+    gloo = dist.ProcessGroupGloo(store, rank, 2, timedelta(seconds=4))
+    group = dist.ProcessGroup(store, rank, 2)
+    group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)
+    group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)
+    groups[rank] = [gloo, group]
+
+threads = [threading.Thread(target=make, args=(rank,)) for rank in range(2)]
+[thread.start() for thread in threads]
+[thread.join() for thread in threads]
+held = groups.pop(0)
+ddp = torch.nn.parallel.DistributedDataParallel(
+    torch.nn.Linear(2, 2), process_group=held[1], init_sync=False
+)
+held += [vars(ddp).pop(name, None) for name in ("process_group", "logger", "reducer")]
+# A backward pass does this too: a collective keeps the thread's state.
+torch._C._stash_obj_in_tls("mine", object())
+held[0].allreduce([torch.ones(1000)])
+begin_s = time.perf_counter()
+release_process_group(held)
+assert time.perf_counter() - begin_s < 3.9, "it waited for the collective"
+time.sleep(5)
+print("it goes on")
+"""
+
+
+def test_the_interpreter_goes_on_while_a_group_ends_whose_collective_is_on_its_way(tmp_path):
+    with running(Command(command=("-c", SCRIPT), cwd=tmp_path)) as script:
+        assert script.wait() == 0, script.err
+        assert "it goes on" in script.out

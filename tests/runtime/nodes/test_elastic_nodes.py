@@ -1,0 +1,245 @@
+"""Machines with several ranks die, join, leave and resume as one member of an elastic run.
+
+Real processes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_server import StoreServer
+from lasgd.communication.rendezvous.membership_service import MembershipService
+from ports import free_port
+from warm_python import Python
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+SCRIPT, SIZE, TIMEOUT_S = str(Path(__file__).with_name("node_script.py")), 1001, 100.0
+BATCH_SIZE = 8
+
+
+COUNTING = """
+import torch, torch.distributed as dist, lasgd
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo")
+model = torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(3)))
+model.forward = lambda: sum(parameter.sum() for parameter in model.parameters())
+for parameter in model.parameters():
+    parameter.detach().zero_()
+optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=1.0)
+config, steps = lasgd.AveragingConfig(fragments=4, wire="fp32"), 0
+with lasgd.attach(
+    model, optimizer, samples=200, batch_size=1, adapt_steps=False, config=config
+) as averaging:
+    while not averaging.finished:
+        model().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        steps += 1
+        assert all((parameter.to_local() == -steps).all() for parameter in model.parameters())
+        if steps == 60:
+            means = [mean.full_tensor() for mean in averaging.mean_weights().values()]
+            assert all(((-steps <= mean) & (mean < 0)).all() for mean in means), means
+    assert averaging.rank or averaging.runtime.counters.staleness.merges > 4
+parameters = list(model.parameters())
+assert all((parameter.to_local() <= -95).all() for parameter in parameters), parameters
+dist.destroy_process_group()
+"""
+"""Every step subtracts 1 from every weight. As the only member, the node gets corrections of zero.
+"""
+
+
+WRITING = """
+import torch, torch.distributed as dist, lasgd
+from torch.distributed.fsdp import fully_shard
+
+dist.init_process_group("gloo")
+model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(4)))
+for parameter in model.parameters():
+    parameter.detach().fill_(1.0)
+optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=0.0, momentum=0.9)
+with lasgd.attach(model, optimizer, seconds=100, batch_size=1) as averaging:
+    assert averaging.runtime.algorithm.outer_momentum
+    state, written_round = averaging.runtime.loop_state, None
+    while not averaging.finished:
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        if written_round is None and state.round > 10:
+            assert not state.writes.are_recurring
+            written_round = state.round
+            for parameter in model.parameters():
+                parameter.data.to_local().mul_(1 + dist.get_rank())
+        if written_round and state.round > written_round + 30:
+            averaging.stop(final_average=True)
+shards = torch.cat([parameter.to_local().flatten() for parameter in model.parameters()])
+assert (shards == 1 + dist.get_rank()).all(), shards
+dist.destroy_process_group()
+"""
+"""Only the follower's shards change, once. Outer momentum would multiply that change by five."""
+
+INLINE_SCRIPTS = {"counting": COUNTING, "writing": WRITING}
+
+
+class Machine:
+    """The ranks of one machine, with the environment that `torchrun --standalone` gives them."""
+
+    def __init__(
+        self, folder: Path, environment: dict[str, str], kind: str, size: int, samples: int
+    ):
+        folder.mkdir(exist_ok=True)
+        port, self.folder = free_port(), folder
+        environment = environment | {
+            "MASTER_ADDR": "127.0.0.1",
+            "MASTER_PORT": str(port),
+            "OMP_NUM_THREADS": "1",
+        }
+        environment |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(size))
+        self._log = folder / f"{port}.log"
+        arguments = (SCRIPT, kind, str(samples))
+        if kind in INLINE_SCRIPTS:
+            arguments = ("-c", INLINE_SCRIPTS[kind])
+        self.ranks = [
+            Python(
+                *arguments, cwd=folder, environment=environment | {"RANK": str(rank)}, out=self._log
+            )
+            for rank in range(size)
+        ]
+
+    def values(self, name: str) -> list[list]:
+        """Returns the values that each rank has noted under `name` so far."""
+        paths = [self.folder / f"{rank.pid}.jsonl" for rank in self.ranks]
+        lines = [path.read_text().split("\n")[:-1] if path.exists() else [] for path in paths]
+        return [[row[name] for row in map(json.loads, each) if name in row] for each in lines]
+
+    def only(self, name: str) -> list:
+        return [value for [value] in self.values(name)]
+
+    def wait_until(self, is_done: Callable[[], object]) -> None:
+        deadline_s = time.perf_counter() + TIMEOUT_S
+        while not is_done():
+            assert time.perf_counter() < deadline_s and self.ranks[0].wait(0.1) is None, (
+                self._log.read_text()
+            )
+
+    def wait_steps(self, steps: int, members: int) -> None:
+        """Waits until the latest `steps` steps have been taken in a run with so many members."""
+        self.wait_until(lambda: self.values("members")[0][-steps:] == [members] * steps)
+
+    def wait_succeeded(self) -> None:
+        assert [rank.wait(TIMEOUT_S) for rank in self.ranks] == [0] * len(self.ranks), (
+            self._log.read_text()
+        )
+
+    def assert_synchronous(self) -> None:
+        """Asserts that all ranks had the same weights after every step, and different batches and
+        random numbers.
+        """
+        assert all(len(set(step)) == 1 for step in zip(*self.values("after"), strict=True))
+        # Any step, even the first, can be an epoch's remainder, which is padded with repetitions.
+        steps = zip(*self.values("indices"), strict=True)
+        full_steps = [batches for batches in steps if len(batches[0]) == BATCH_SIZE]
+        assert full_steps
+        for batches in full_steps:
+            assert len(set(map(tuple, batches))) == len(self.ranks)
+        assert len(set(self.only("random"))) == len(self.ranks)
+
+
+@pytest.fixture
+def new_run(tmp_path):
+    """Starts a lighthouse that waits for so many members, and returns the function that starts a
+    machine.
+    """
+    with ExitStack() as stack:
+
+        def start_run(members: int, samples: int = 10**9) -> Callable[[str, str, int], Machine]:
+            secret = Secret.generate()
+            server = stack.enter_context(
+                StoreServer("127.0.0.1", 0, secret, [MembershipService(members, is_new=True)])
+            )
+            environment = {**os.environ, **secret.environment(), "LASGD_LIGHTHOUSE": server.address}
+
+            def start(name: str, kind: str, size: int) -> Machine:
+                machine = Machine(tmp_path / name, environment, kind, size, samples)
+                for rank in machine.ranks:
+                    stack.callback(rank.close)
+                return machine
+
+            return start
+
+        yield start_run
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_a_node_dies_with_one_of_its_ranks_joins_again_and_all_end_identical(new_run, kind):
+    start = new_run(members=2)
+    first, other = start("a", kind, 2), start("b", "plain" if kind == "ddp" else kind, 1)
+    first.wait_steps(30, members=2)
+    first.ranks[1].signal(signal.SIGKILL)
+    assert first.ranks[0].wait(TIMEOUT_S) == 1
+    other.wait_steps(5, members=1)
+
+    second = start("a", kind, 2)
+    second.wait_steps(30, members=2)
+    (second.folder / "finish").touch()
+    for machine in (second, other):
+        machine.wait_succeeded()
+
+    second.assert_synchronous()
+    assert second.only("has_joined") == [True, True]
+    assert second.only("is_leader") + other.only("is_leader") == [False, False, True]
+    assert len(set(second.only("weights")) - set(first.only("weights"))) == 1, (
+        "all start from the run's model"
+    )
+    assert len(set(second.only("end") + other.only("end") + second.only("mean"))) == 1
+    assert len(set(second.only("samples") + other.only("samples"))) == 1
+    assert len(set(first.only("rank") + second.only("rank") + other.only("rank"))) == 5
+    assert len(set(first.only("random") + second.only("random") + other.only("random"))) == 5
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sample(
+    new_run, tmp_path, kind
+):
+    epochs = 2
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a" / "preempt").touch()
+    first = new_run(members=1, samples=epochs * SIZE)("a", kind, 2)
+    first.wait_succeeded()
+    first.assert_synchronous()
+
+    (tmp_path / "a" / "preempt").unlink()
+    second = new_run(members=1, samples=epochs * SIZE)("a", kind, 3)
+    second.wait_succeeded()
+    second.assert_synchronous()
+    assert all(0 < progress < 1 for progress in second.only("progress"))
+    assert second.only("weights") == first.only("last")[:1] * 3
+    assert second.only("moments") == first.only("last_moments")[:1] * 3
+    assert second.only("samples") == [epochs * SIZE] * 3
+    batches = [
+        batch for machine in (first, second) for rank in machine.values("indices") for batch in rank
+    ]
+    seen = Counter(index for batch in batches for index in batch)
+    assert len(seen) == SIZE and min(seen.values()) == epochs
+    assert seen.total() <= epochs * (SIZE + 5), (
+        "an epoch's last step is padded to two samples on each of three ranks"
+    )
+    assert (second.folder / "run" / "model.safetensors").exists()
+
+
+def test_a_write_to_a_sharded_model_is_not_amplified(new_run):
+    new_run(members=1)("a", "writing", 2).wait_succeeded()
+
+
+def test_a_sharded_node_loses_no_local_step_to_its_leaders_copy(new_run):
+    new_run(members=1)("a", "counting", 2).wait_succeeded()
