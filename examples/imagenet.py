@@ -1,5 +1,7 @@
 """Trains a ResNet-18 on a folder of images: FOLDER/train/<class>/* and FOLDER/val/<class>/*.
 
+It needs the packages kornia and Pillow.
+
 torchrun --nproc-per-node 2 imagenet.py FOLDER
     with random crops, label smoothing, warmup, cosine decay
 torchrun --nproc-per-node 2 imagenet.py FOLDER --out runs/imagenet

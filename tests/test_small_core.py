@@ -24,6 +24,7 @@ PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text(enc
     "project"
 ]
 CORE = {"torch", "filelock", "msgspec", "numpy", "platformdirs", "psutil", "safetensors", "zmq"}
+CORE |= {"cyclopts", "pydantic", "rich"}  # the command line and the run folder
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 
 ALONE = f"""
@@ -95,19 +96,8 @@ def test_attach_needs_no_extra():
     [
         (
             "train --ranks 2",
-            "kornia",
+            "PIL",
             "'lasgd train' needs more than the core: pip install '.[train]'",
-        ),
-        (
-            "--version",
-            "cyclopts",
-            "'lasgd --version' needs more than the core: pip install '.[train]'",
-        ),
-        ("", "cyclopts", "'lasgd' needs more than the core: pip install '.[train]'"),
-        (
-            "compare",
-            "cyclopts",
-            "'lasgd compare' needs more than the core: pip install '.[compare]'",
         ),
         (
             "compare",
@@ -126,6 +116,27 @@ def test_a_command_whose_extra_is_missing_says_in_one_line_what_to_install(
         capsys.readouterr().err
         == f"lasgd: {said} in lasgd's source folder ({missing} is missing)\n"
     )
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [("run -m this", "Zen of Python"), ("watch", "there is no run"), ("doctor", "can train")],
+)
+def test_run_watch_and_doctor_need_no_extra(tmp_path, arguments, expected):
+    (tmp_path / "sitecustomize.py").write_text(
+        f"import sys; sys.modules.update(dict.fromkeys({sorted(IN_EXTRAS)}))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-m", "lasgd", *arguments.split()],
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    assert expected in done.stdout + done.stderr
 
 
 def test_a_package_that_is_there_but_broken_is_not_called_missing(monkeypatch, tmp_path):

@@ -10,7 +10,7 @@ compared, and the methods differ in how often they synchronize:
     lasgd      `-m lasgd.ddp`, at the pace that follows its warm-up. It is made to average,
                because for the smallest model it would choose exact DDP
 
-It needs root, and torchft as in benchmarks/peers/requirements.txt.
+It needs root, torchft 0.2.0 and opentelemetry-exporter-otlp-proto-http 1.39.1.
 
     python benchmarks/overhead/scaling.py
 """

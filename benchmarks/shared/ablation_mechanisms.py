@@ -13,10 +13,10 @@ from lasgd.core.status.weighting import SpeedWeighting
 
 CORE = "lasgd.core."
 BOOST = CORE + "update_rule.boost_preconditioner"
-CONTROLLER = CORE + "collectives.communication_controller"
-FORMAT = CORE + "run_state.round_format"
+CONTROLLER = CORE + "collectives.controller"
+FORMAT = CORE + "agreement.round_plan"
 MOMENTUM = CORE + "update_rule.outer_momentum"
-SPEEDS = CORE + "weighting.speed_weighting"
+SPEEDS = CORE + "status.weighting"
 OVERRIDE = "lasgd.runtime.optimizer.hyperparameters"
 
 UNEQUAL = "1, 1/4, 1/4, 1/4"

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 
 MATRIX_RANK = 4
 """The rank of PowerSGD's approximation, the best of 1, 2 and 4 in short runs of
-accuracy/comparison.py, which are no longer stored."""
+a comparison, which are no longer stored."""
 
 
 def compressed_size(tensor: Tensor) -> int:

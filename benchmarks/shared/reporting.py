@@ -22,10 +22,6 @@ from typing import Any
 FOLDER = Path(__file__).resolve().parents[1]
 RESULTS = FOLDER / "results"
 
-MAX_PLAUSIBLE_RETENTION = 1.05
-"""Averaging cannot speed up a rank, so a higher retention means that other load slowed down the
-baseline run."""
-
 Value = float | bool | None
 
 Result = Mapping[str, Any]
@@ -207,17 +203,6 @@ def spread(values: Sequence[float]) -> dict[str, Any]:
         "max": max(values),
         "values": list(values),
     }
-
-
-def retention_bars(what: str, retention: dict[str, Any], at_least: float) -> list[Bar]:
-    """Returns a lower bound and a plausibility bound on the median retention."""
-    median, value_range = retention["median"], (retention["min"], retention["max"])
-    return [
-        Bar(what, median, at_least=at_least, value_range=value_range),
-        Bar(
-            f"{what}, undisturbed", median, at_most=MAX_PLAUSIBLE_RETENTION, value_range=value_range
-        ),
-    ]
 
 
 def format_value(value: Value) -> str:

@@ -1,5 +1,7 @@
 """Trains a ResNet-18 on a folder of images: FOLDER/train/<class>/* and FOLDER/val/<class>/*.
 
+It needs the packages kornia and Pillow.
+
 python imagenet.py FOLDER                  with random crops, label smoothing, warmup, cosine decay
 python imagenet.py FOLDER --resume 10      resumes after the tenth epoch
 """

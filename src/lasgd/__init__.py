@@ -86,8 +86,6 @@ _LAZY_MODULES = {
 
 def __getattr__(name: str) -> Any:
     # Loads torch only when it is needed, so that `lasgd --help` answers at once (PEP 562).
-    if name == "Recorder":
-        require("record", "recording a run")
     if name == "load_classifier":
         require("train", "loading a classifier")
     if name in _LAZY_MODULES:

@@ -11,8 +11,6 @@ if __name__ == "__main__" and sys.path[0] == os.getcwd():
 import re
 import signal
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.extras import require
 from lasgd.system import host, signals, terminal
 
 
@@ -30,20 +28,6 @@ def main() -> int:
     terminal.use_utf8_output()
     host.raise_open_file_limit()
 
-    command = sys.argv[1:2]
-    if command == ["run"]:
-        # `lasgd run` must work without optional dependencies, so it bypasses the cyclopts app.
-        from lasgd.commands import run
-
-        return run.main(sys.argv[2:])
-
-    extra = "compare" if command == ["compare"] else "train"
-    command_name = " ".join(["lasgd", *command])
-    try:
-        require(extra, f"'{command_name}'")
-    except ConfigurationError as error:
-        print(f"lasgd: {error}", file=sys.stderr)
-        return 2
     from lasgd.commands import app
 
     return app.main()

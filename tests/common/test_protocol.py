@@ -149,8 +149,7 @@ def test_a_chunk_for_which_the_receiver_had_no_room_arrives_later():
 
 def test_the_packages_that_talk_to_peers_parse_json_only_with_a_schema():
     unchecked = []
-    in_library = ("communication", "runtime", "checkpoint", "recording")
-    for package in [*(f"library/{name}" for name in in_library), "commands/diagnostics"]:
+    for package in ("communication", "runtime", "storage/checkpoint", "storage/recording"):
         assert (SOURCES / package).is_dir()
         for path in (SOURCES / package).rglob("*.py"):
             text = path.read_text().replace("msgspec.convert(json.loads(", "msgspec.convert((")
@@ -163,6 +162,5 @@ def test_the_packages_that_talk_to_peers_parse_json_only_with_a_schema():
                     name.endswith(".wait_gather") and not has_schema
                 ):
                     unchecked.append(f"{path.name}: {name}")
-    # These read local files, or have their input from the same script on the same node.
-    local_readers = ("device_checks.py", "multi_gpu_node.py")
-    assert set(unchecked) <= {f"{name}: json.loads" for name in local_readers}
+    # Its input comes from the same script on the same node.
+    assert set(unchecked) <= {"local_group.py: json.loads"}

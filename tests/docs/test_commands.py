@@ -12,7 +12,7 @@ from documents import DOCUMENTS, ROOT, blocks, text_of
 
 from lasgd.commands.app import app
 from lasgd.commands.compare import ComparisonOptions, build_plan
-from lasgd.commands.run import build_parser
+from lasgd.commands.run import delimit_command
 from lasgd.commands.validation import check_settings, check_simulation
 from lasgd.common.errors import LasgdError
 from lasgd.common.extras import EXTRAS
@@ -31,7 +31,8 @@ COMMANDS = [
 def check_lasgd(arguments: list[str]) -> None:
     """Parses and validates the options as the command does, but starts nothing."""
     if arguments[0] == "run":
-        command = build_parser().parse_args(arguments[1:]).command
+        tokens = ["run", *delimit_command(arguments[1:])]
+        command = list(app.parse_args(tokens, exit_on_error=False, print_error=False)[1].args)
         if command[0] not in ("train.py", "--"):  # the reader's own program
             check_script(command)
         return

@@ -35,7 +35,7 @@ def test_ranks_that_end_well_return_zero_and_know_their_rank(fakes, monkeypatch)
     for rank in range(3):
         line = lines[str(rank)]
         assert line.rest() == []
-        assert line.argv == [str(fakes.out), "--link-emulation", "none"]
+        assert line.argv == [str(fakes.out), "none", "new"]
         place = {
             name: line.environment[name]
             for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
@@ -261,12 +261,7 @@ def test_a_shaped_link_puts_each_rank_into_its_namespace(fakes, monkeypatch):
         assert line.environment["NAMESPACE"] == rank
         assert line.environment["GLOO_SOCKET_IFNAME"] == f"veth{rank}"
         assert float(line.environment["RATE"]) == 2.5e6
-        assert line.argv == [
-            str(fakes.out),
-            "--link-emulation",
-            "namespaces",
-            "--resume",
-        ]
+        assert line.argv == [str(fakes.out), "namespaces", "resume"]
 
 
 def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_themselves(
@@ -275,7 +270,7 @@ def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_th
     use_network(monkeypatch, "not root")
     fakes.behave(other="end")
     assert launch(TrainSettings(ranks=2, condition="link=20mbit"), fakes.out, command=FAKE) == 0
-    assert [line.argv[2] for line in fakes.lines(2).values()] == ["user space"] * 2
+    assert [line.argv[1] for line in fakes.lines(2).values()] == ["user space"] * 2
     assert capfd.readouterr().err.count("not root") == 1
 
 

@@ -12,7 +12,6 @@ NAMES = [
     "lasgd.communication.network.authentication",
     "torch._dynamo",
     "torch.profiler._cupti_monitor",
-    "kornia.augmentation",
     "numpy.ma",
     "PIL.Image",
     "PIL.JpegImagePlugin",

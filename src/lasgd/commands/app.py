@@ -19,6 +19,7 @@ from lasgd.commands import compare, doctor, inference, lighthouse, run, simulate
 from lasgd.commands.options import assign_help_groups, format_validation_error
 from lasgd.commands.unexpected_errors import describe_unexpected_error
 from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.common.extras import require
 from lasgd.common.interrupts import exit_on_sigint
 from lasgd.common.version import __version__
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
@@ -43,8 +44,7 @@ app = App(
     help_format="plaintext",
     default_parameter=Parameter(negative=()),
 )
-# `lasgd run` parses its own arguments. It is registered only so that --help lists it.
-app.command(lambda: None, name="run", help=run.HELP, sort_key=-1)
+app.command(run.run, help=run.HELP, usage=run.USAGE, sort_key=-1)
 app.command(train.train, help=train.HELP, sort_key=0)
 app.command(inference.predict, help=inference.PREDICT_HELP, sort_key=1)
 app.command(inference.evaluate, help=inference.EVALUATE_HELP, sort_key=2)
@@ -53,6 +53,10 @@ app.command(simulate.simulate, help=simulate.HELP, sort_key=5)
 app.command(compare.compare, help=compare.HELP, sort_key=6)
 app.command(lighthouse.lighthouse, help=lighthouse.HELP, sort_key=8)
 app.command(doctor.doctor, help=doctor.HELP, sort_key=9)
+
+_IMAGE_COMMANDS = (train.train, inference.predict, inference.evaluate, simulate.simulate)
+_EXTRAS = dict.fromkeys(_IMAGE_COMMANDS, "train") | {compare.compare: "compare"}
+"""The pip extra that a command needs. The other commands work after a plain installation."""
 
 
 def main(tokens: Sequence[str] | None = None) -> int:
@@ -71,9 +75,11 @@ def _run(tokens: list[str]) -> int:
             message = f"{token}: file and folder names must be valid UTF-8. Rename it."
             return _report_error([message], 2)
     if tokens[:1] == ["run"]:
-        return run.main(tokens[1:])
+        tokens = ["run", *run.delimit_command(tokens[1:])]
     try:
         command, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
+        if command in _EXTRAS:
+            require(_EXTRAS[command], f"'lasgd {tokens[0]}'")
         return command(*bound.args, **bound.kwargs) or 0
     except CycloptsError as error:
         return _report_error(_format_usage_error(error), 2)

@@ -1,20 +1,19 @@
-"""The `lasgd run` command, which runs a training program on this machine as part of a run.
-
-It uses argparse, so that it needs no optional dependency.
-"""
+"""The `lasgd run` command, which runs a training program on this machine as part of a run."""
 
 from __future__ import annotations
 
-import argparse
-import os
 import re
 import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import NoReturn
+from typing import Annotated, Literal
 
+from cyclopts import Group, Parameter
+
+from lasgd.commands.options import FLATTEN
 from lasgd.common.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.common.interrupts import signal_handler
 from lasgd.common.protocol import MAX_SECONDS
@@ -42,188 +41,118 @@ HELP = (
     "an invitation with which the others --join through one encrypted port, or --hosts starts all "
     "of them through SSH. A script that calls lasgd.attach needs --elastic."
 )
+USAGE = "Usage: lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
 MIN_TIMEOUT_S = 5.0
 
 _DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "renew_invitation")
 _INVITATION_OPTIONS = ("join", "renew_invitation", *vars(LighthouseOptions()))
+_FLAGS = ("-h", "-m", "--module", "--keep-backend", "--allow-differences", "--renew-invitation")
+_FLAGS += ("--elastic", "--verbose", "--help")
+"""The options that take no value."""
+
+_DDP = Parameter(group=Group("Options for DDP programs", sort_key=1))
+_ELASTIC = Parameter(group=Group("Options for scripts that call lasgd.attach", sort_key=2))
+_FIRST_MACHINE = Parameter(name="*", group=Group("Options of the first machine", sort_key=3))
 
 
-class _Parser(argparse.ArgumentParser):
-    """An argument parser whose errors do not quote an invitation, which contains a secret."""
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """The command-line options of `lasgd run`."""
 
-    def error(self, message: str) -> NoReturn:
-        super().error(INVITATION.sub("INVITATION", message))
+    module: Annotated[bool, Parameter(alias="-m")] = False
+    """Run COMMAND as a module, like `python -m`."""
+    join: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None
+    """Invitation or its file. `--join -- COMMAND` asks for it. Default: $LASGD_INVITATION."""
+    ranks: Annotated[int | None, Parameter(alias=("--nproc-per-node", "--nproc_per_node"))] = None
+    """Number of processes to start. Default: one per GPU, or 1."""
+    max_restarts: int | None = None
+    """Restarts of all ranks (default: 0), or with --elastic of single lost ranks (default: 10)."""
+    hosts: Annotated[str | None, _DDP] = None
+    """HOST,HOST on which SSH starts the command, in the same folder and environment."""
+    keep_backend: Annotated[bool, _DDP] = False
+    """Keep NCCL or Gloo between machines too. That needs a trusted network with open ports."""
+    allow_differences: Annotated[bool, _DDP] = False
+    """Start although the machines have different scripts or arguments."""
+    timeout: Annotated[float, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = 60.0
+    """Seconds after which a silent machine is lost, as the first machine decides."""
+    wait: Annotated[float, _DDP] = 900.0
+    """Seconds to wait for the other machines at the start."""
+    renew_invitation: Annotated[bool, _DDP] = False
+    """Make a new invitation on the first machine. Until then, the old one stays valid."""
+    elastic: Annotated[bool, _ELASTIC] = False
+    """The script calls lasgd.attach. Machines may join and leave at any time."""
+    within_node: Annotated[Literal["async", "sync"] | None, _ELASTIC] = None
+    """`sync` gives this machine's processes one group, for DDP or FSDP2. Implies --elastic."""
+    verbose: Annotated[bool, _ELASTIC] = False
+    """Also print how the machines are averaged."""
+    hosting: Annotated[LighthouseOptions, _FIRST_MACHINE] = field(default_factory=LighthouseOptions)
 
 
-def build_parser() -> argparse.ArgumentParser:
-    """Returns the parser of the command.
+def delimit_command(tokens: Sequence[str]) -> list[str]:
+    """Returns the arguments of `lasgd run` with "--" before the program.
 
-    Everything after the program's name belongs to the program.
+    Otherwise the parser would take a program's options, such as its own --timeout, for lasgd's.
     """
-    usage = "lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
-    parser = _Parser("lasgd run", usage, HELP, allow_abbrev=False)
-    _add_common_options(parser)
-    _add_ddp_options(parser)
-    _add_elastic_options(parser)
-    _add_first_machine_options(parser)
-    return parser
+    words = list(tokens)
+    end = 0
+    while end < len(words) and words[end].startswith("-") and words[end] != "--":
+        lacks_value = end + 1 == len(words) or re.match("-.", words[end + 1])
+        if words[end] == "--join" and lacks_value:
+            words[end] += f"={PROMPT}"
+        end += 1 if words[end] in _FLAGS or "=" in words[end] else 2
+    return [*words[:end], "--", *words[end:]]
 
 
-def _add_common_options(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add(
-        "command",
-        nargs=argparse.REMAINDER,
-        metavar="COMMAND",
-        help="Python script or any command, with its arguments.",
-    )
-    add("-m", "--module", action="store_true", help="Run COMMAND as a module, like `python -m`.")
-    add(
-        "--join",
-        nargs="?",
-        const=PROMPT,
-        metavar="INVITATION",
-        help="Invitation, or a file that holds it. `--join -- COMMAND` asks for it. Default: "
-        "$LASGD_INVITATION.",
-    )
-    add(
-        "--ranks",
-        "--nproc-per-node",
-        "--nproc_per_node",
-        type=int,
-        metavar="N",
-        help="Processes to start. Default: one per GPU, or 1.",
-    )
-    add(
-        "--max-restarts",
-        type=int,
-        metavar="N",
-        help="Times to restart all ranks after a failure, as the first machine decides. Default: "
-        "0. With --elastic, the lost ranks to replace on this machine. Default: 10.",
-    )
+def run(*command: str, options: Annotated[RunOptions | None, FLATTEN] = None) -> int:
+    """Runs `lasgd run` and returns its exit code.
 
-
-def _add_ddp_options(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("options for DDP programs").add_argument
-    add(
-        "--hosts",
-        metavar="HOST,HOST",
-        help="Start the command on these hosts through SSH, in the same folder and environment.",
-    )
-    add(
-        "--keep-backend",
-        action="store_true",
-        help="Keep NCCL or Gloo between machines too. It needs a trusted network with open ports.",
-    )
-    add(
-        "--allow-differences",
-        action="store_true",
-        help="Start although the machines have different scripts or arguments.",
-    )
-    add(
-        "--timeout",
-        type=float,
-        default=os.environ.get("LASGD_DDP_TIMEOUT_S") or "60",
-        metavar="SECONDS",
-        help="Time after which a silent machine is lost, as the first one decides. Default: 60.",
-    )
-    add(
-        "--wait",
-        type=float,
-        default=900.0,
-        metavar="SECONDS",
-        help="Time to wait for the other machines at the start. Default: 900.",
-    )
-    add(
-        "--renew-invitation",
-        action="store_true",
-        help="Make a new invitation on the first machine. Until then, the old one stays valid.",
-    )
-
-
-def _add_elastic_options(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("options for scripts that call lasgd.attach").add_argument
-    add(
-        "--elastic",
-        action="store_true",
-        help="The script calls lasgd.attach. Machines may join and leave at any time.",
-    )
-    add(
-        "--within-node",
-        choices=("async", "sync"),
-        help="`sync` gives the processes one group, for DDP or FSDP2. Implies --elastic.",
-    )
-    add("--verbose", action="store_true", help="Also print how the machines are averaged.")
-
-
-def _add_first_machine_options(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("options of the first machine").add_argument
-    add(
-        "--machines",
-        type=int,
-        metavar="N",
-        help="Machines to wait for before training starts. Default: 1.",
-    )
-    add(
-        "--address",
-        help="HOST[:PORT] at which others reach this machine, through a port mapping or `ssh -R`.",
-    )
-    add(
-        "--host",
-        help=(
-            "Local address to listen on. Default: that of the default route, or all with --address."
-        ),
-    )
-    add("--port", type=int, help="TCP port to listen on. Default: 29600.")
-    add(
-        "--invitation-file",
-        type=Path,
-        metavar="FILE",
-        help="File for the invitation. Default: in the user's cache folder.",
-    )
-
-
-def main(tokens: Sequence[str]) -> int:
-    """Runs `lasgd run` with these arguments and returns its exit code."""
+    Args:
+        command: A Python script or any command, with its arguments.
+    """
+    options = options or RunOptions()
+    if options.within_node is not None:
+        options = replace(options, elastic=True)
     try:
         with fail_safe_output(), ExitStack() as stack:
-            return _run(build_parser().parse_args(tokens), stack)
+            return _run(options, command, stack)
     except (LasgdError, OSError) as error:
         print_error(f"lasgd: {error}")
         return 2 if isinstance(error, ConfigurationError) else 1
 
 
-def _run(options: argparse.Namespace, stack: ExitStack) -> int:
-    words = options.command
+def _run(options: RunOptions, arguments: Sequence[str], stack: ExitStack) -> int:
+    words = list(arguments)
     if words[:1] == ["--"]:
-        words = words[1:]
+        del words[0]
     if any(map(INVITATION.search, words)):
         raise ConfigurationError(
             "the invitation belongs before the script: lasgd run --join INVITATION SCRIPT"
         )
     command = ProgramCommand(words, options.module)
-    options.elastic |= options.within_node is not None
     _check_options(options)
+    join_command = _join_command(options, arguments)
     if options.elastic:
-        return _run_elastic(options, command, stack)
+        return _run_elastic(options, command, join_command, stack)
     stack.enter_context(signal_handler(agent.exit_on_signal, STOP_SIGNALS))
-    return _run_ddp(options, command, stack)
+    return _run_ddp(options, command, join_command, stack)
 
 
-def _run_ddp(options: argparse.Namespace, command: ProgramCommand, stack: ExitStack) -> int:
+def _run_ddp(
+    options: RunOptions, command: ProgramCommand, join_command: str, stack: ExitStack
+) -> int:
     """Runs a DDP program on the --hosts, or on this machine as one of several."""
     job = agent.Job(
         command, options.ranks, options.wait, options.keep_backend, options.allow_differences
     )
     agent.check_command(command)
     hosts = ssh_hosts.parse_hosts(options.hosts)
-    invitation = None if hosts else Invitation.given(options.join, options.address)
+    invitation = None if hosts else Invitation.given(options.join, options.hosting.address)
     if invitation is not None:
         outcome = agent.Agent(job, invitation, position=1).wait_ended()
     else:
-        machines = len(hosts) or options.machines or 1
+        machines = len(hosts) or options.hosting.machines
         rendezvous = Rendezvous(RunSettings(machines, options.max_restarts or 0, options.timeout))
-        invitation = _serve(options, command, rendezvous, stack)
+        invitation = _serve(options, join_command, rendezvous, stack)
         if hosts:
             outcome = ssh_hosts.wait_ended(hosts, job, invitation, rendezvous)
         else:
@@ -235,30 +164,31 @@ def _run_ddp(options: argparse.Namespace, command: ProgramCommand, stack: ExitSt
 
 
 def _serve(
-    options: argparse.Namespace, command: ProgramCommand, rendezvous: Rendezvous, stack: ExitStack
+    options: RunOptions, join_command: str, rendezvous: Rendezvous, stack: ExitStack
 ) -> Invitation:
     """Serves `rendezvous`, and returns its invitation for this machine."""
-    hosting = _lighthouse_options(options)
+    hosting = options.hosting
     if hosting.machines == 1 and not options.renew_invitation:  # nobody needs to be invited
         secret = Secret.generate()
         server = stack.enter_context(StoreServer(LOOPBACK, 0, secret, [rendezvous]))
         return Invitation(server.address, secret)
     file = hosting.invitation_file or private_folder() / f"invitation-{hosting.port}"
-    listener = Listener(hosting, file, _join_command(options, command), options.renew_invitation)
+    listener = Listener(hosting, file, join_command, options.renew_invitation)
     stack.enter_context(listener.serve([rendezvous]))
     return listener.local
 
 
-def _run_elastic(options: argparse.Namespace, command: ProgramCommand, stack: ExitStack) -> int:
+def _run_elastic(
+    options: RunOptions, command: ProgramCommand, join_command: str, stack: ExitStack
+) -> int:
     """Runs a program that calls `attach` as ranks of an elastic run."""
-    lighthouse = Invitation.wait_given(options.join, options.address)
+    lighthouse = Invitation.wait_given(options.join, options.hosting.address)
     # This may import PyTorch, which would stall a running lighthouse, so it happens first.
     gpus = visible_gpus()
     count = options.ranks or max(1, len(gpus))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
     if lighthouse is None:
-        template = _join_command(options, command)
-        lighthouse = Lighthouse(_lighthouse_options(options), template, command.words[0])
+        lighthouse = Lighthouse(options.hosting, join_command, command.words[0])
         stack.enter_context(lighthouse)
 
     def rank_command(rank: int, local_rank: int) -> RankCommand:
@@ -284,7 +214,7 @@ def _run_elastic(options: argparse.Namespace, command: ProgramCommand, stack: Ex
     return _finish(ranks, outcome)
 
 
-def _check_options(options: argparse.Namespace) -> None:
+def _check_options(options: RunOptions) -> None:
     if (options.ranks is not None and options.ranks < 1) or (options.max_restarts or 0) < 0:
         raise ConfigurationError("--ranks should be at least 1, and --max-restarts at least 0")
     if not 0 <= options.wait <= MAX_SECONDS:
@@ -293,19 +223,16 @@ def _check_options(options: argparse.Namespace) -> None:
         raise ConfigurationError(
             f"--timeout should be a number of seconds from {MIN_TIMEOUT_S:g} on"
         )
+    values = vars(options) | vars(options.hosting)
+    defaults = vars(RunOptions()) | vars(LighthouseOptions())
     for option, excluded in (("elastic", _DDP_OPTIONS), ("hosts", _INVITATION_OPTIONS)):
         for name in excluded:
-            if getattr(options, option) and getattr(options, name):
+            if values[option] and values[name] != defaults[name]:
                 other = name.replace("_", "-")
                 raise ConfigurationError(f"--{option} cannot be combined with --{other}")
 
 
-def _lighthouse_options(options: argparse.Namespace) -> LighthouseOptions:
-    values = {name: getattr(options, name) for name in vars(LighthouseOptions())}
-    return LighthouseOptions(**{name: value for name, value in values.items() if value is not None})
-
-
-def _join_command(options: argparse.Namespace, command: ProgramCommand) -> str:
+def _join_command(options: RunOptions, arguments: Sequence[str]) -> str:
     """Returns the command for the other machines, with {} in the place of the invitation."""
     prefix = []
     if options.elastic:
@@ -316,10 +243,8 @@ def _join_command(options: argparse.Namespace, command: ProgramCommand) -> str:
         prefix.append("--keep-backend")
     if options.module:
         prefix.append("-m")
-    if options.command[0] == "--":
-        prefix.append("--")
-    arguments = quote_command([*prefix, *map(portable_path, command.words)])
-    return f"lasgd run --join {{}} {arguments}"
+    words = quote_command([*prefix, *map(portable_path, arguments)])
+    return f"lasgd run --join {{}} {words}"
 
 
 def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:

@@ -9,11 +9,9 @@ from lasgd.common.errors import ConfigurationError
 
 MIN_TORCH = (2, 7)
 
-_RECORD = ("pydantic",)
-_TRAIN = ("cyclopts", "kornia", "PIL", "rich", "sklearn", *_RECORD)
+_TRAIN = ("PIL", "sklearn")
 
 EXTRAS = {
-    "record": _RECORD,
     "train": _TRAIN,
     "compare": (*_TRAIN, "matplotlib"),
     "tensorboard": ("tensorboard",),

@@ -66,11 +66,8 @@ def launch(
 
     with contextlib.ExitStack() as stack:
         network, emulation = _open_network(settings, join is not None, stack)
-        argv = [sys.executable, *command, str(out), "--link-emulation", emulation]
-        if resumes:
-            argv.append("--resume")
-        if trackers:
-            argv += ["--trackers", *trackers]
+        start = "resume" if resumes else "new"
+        argv = [sys.executable, *command, str(out), emulation, start, *trackers]
         lighthouse, environment = _open_rendezvous(settings, join, network, stack)
         display = ProgressDisplay(out)
         ranks = RankLauncher(

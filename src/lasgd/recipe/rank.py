@@ -1,6 +1,6 @@
 """The training script of `lasgd train`, which runs once per rank.
 
-    python -m lasgd.recipe.rank OUT [--resume] [--link-emulation X] [--trackers X Y]
+    python -m lasgd.recipe.rank OUT LINK_EMULATION new|resume [TRACKER ...]
 
 The settings are read from OUT/settings.json. `lasgd.attach` connects the ranks, divides the images
 among them, saves and resumes checkpoints, and writes the final model and run.json.
@@ -8,7 +8,6 @@ among them, saves and resumes checkpoints, and writes the final model and run.js
 
 from __future__ import annotations
 
-import argparse
 import os
 import signal
 import sys
@@ -188,16 +187,11 @@ def _check_resumed(averaging: lasgd.Averaging, identity: dict[str, Any], resumes
             )
 
 
-def main(argv: list[str]) -> int:
-    """Parses the command line of a rank process, trains the rank, and returns the exit code."""
-    parser = argparse.ArgumentParser(prog="lasgd.recipe.rank")
-    parser.add_argument("out", type=Path)
-    parser.add_argument("--resume", dest="resumes", action="store_true")
-    parser.add_argument("--link-emulation", default="none")
-    parser.add_argument("--trackers", nargs="+", default=())
-    arguments = parser.parse_args(argv)
-    settings = TrainSettings.model_validate(read_json(arguments.out / "settings.json"))
-    return run_rank(settings, **vars(arguments))
+def main(argv: list[Any]) -> int:
+    """Trains the rank with the arguments that launch.py has given it, and returns the exit code."""
+    out, link_emulation, start, *trackers = argv
+    settings = TrainSettings.model_validate(read_json(Path(out, "settings.json")))
+    return run_rank(settings, Path(out), start == "resume", link_emulation, trackers)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from lasgd.common.errors import ConfigurationError
-from lasgd.common.extras import require
 from lasgd.runtime.membership.initial_sync import unique_state
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.run_plan import RunPlan
@@ -212,8 +211,7 @@ def create_run_files(
     """Returns the outputs for these arguments of `attach`. Raises ConfigurationError."""
     if run is None:
         return RunFiles(trackers)
-    require("record", "recording a run")
-    from lasgd.storage.recording.recorder import Recorder  # which needs that extra
+    from lasgd.storage.recording.recorder import Recorder  # pydantic is slow to import
 
     if isinstance(run, Recorder):
         return RecordedRunFiles(trackers, run)

@@ -105,9 +105,9 @@ def test_ipv6_sources_are_matched_by_their_full_address():
 def test_connections_can_be_blocked_without_privileges():
     script = (
         "import os, socket; from lasgd.communication.network import sockets; "
-        "from lasgd.system import listeners; listener = "
+        "from lasgd.system import tcp; listener = "
         "sockets.listen('127.0.0.1', 0);os.getuid() or os.setuid(65534); "
-        "listeners.block_connections(listener); client = socket.socket();client.settimeout(0.2); "
+        "tcp.block_connections(listener); client = socket.socket();client.settimeout(0.2); "
         "client.connect(listener.getsockname())"
     )
     result = subprocess.run(

@@ -13,13 +13,14 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
+from dataclasses import fields
 from types import SimpleNamespace
 
 import psutil
 import pytest
 
-from lasgd.commands.app import main
-from lasgd.commands.run import build_parser
+from lasgd.commands.app import app, main
+from lasgd.commands.run import RunOptions, delimit_command
 from lasgd.common.errors import ConfigurationError, PeerError
 from lasgd.communication.network.connection import PROXIED_ADDRESS
 from lasgd.communication.network.secret import Secret
@@ -335,12 +336,28 @@ def test_a_supplied_secret_is_neither_printed_nor_stored(tmp_path, capsys, monke
     "tail", ["--help", "--ranks 9 -m --port=x", "-- -h --m --ma -mx", "a --join b"]
 )
 def test_everything_after_the_script_belongs_to_it(tail):
-    options = build_parser().parse_args(["--ranks", "2", "train.py", *tail.split()])
-    assert (options.command, options.ranks, options.module) == (
-        ["train.py", *tail.split()],
-        2,
-        False,
-    )
+    command, options = parse_run(f"--ranks 2 train.py {tail}")
+    assert (command, options) == (("train.py", *tail.split()), RunOptions(ranks=2))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [each.name for each in fields(RunOptions) if each.type == "bool" or "[bool" in each.type],
+)
+def test_a_flag_does_not_take_the_script_for_its_value(name):
+    command, options = parse_run(f"--{name.replace('_', '-')} train.py --wait 1")
+    assert (command, options) == (("train.py", "--wait", "1"), RunOptions(**{name: True}))
+
+
+@pytest.mark.parametrize("line", ["--join -- a", "--join --verbose a", "--join - a"])
+def test_join_without_an_invitation_asks_for_it(line):
+    command, options = parse_run(line)
+    assert (command[-1], options.join) == ("a", "-")
+
+
+def parse_run(line):
+    _, bound, _ = app.parse_args(["run", *delimit_command(line.split())], exit_on_error=False)
+    return bound.args, bound.kwargs["options"]
 
 
 def test_an_address_with_an_impossible_port_is_refused(monkeypatch):

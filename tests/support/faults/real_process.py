@@ -22,7 +22,7 @@ import simulated_device
 from faults.invariants import WarningRecorder
 from faults.virtual_modules import replaced_globals
 from faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, STEP_SETS, Workload, train
-from lasgd.commands import run
+from lasgd.commands import app
 
 DEVICE_LOG = "devices.jsonl"
 """The file in which simulated devices record their use and their hazards."""
@@ -78,5 +78,5 @@ if __name__ == "__main__":
     role, *arguments = sys.argv[1:]
     with replaced_globals(LIBRARY_CONSTANTS):
         if role == "launcher":
-            sys.exit(run.main(arguments))
+            sys.exit(app.main(["run", *arguments]))
         run_rank(Path(arguments[0]), int(arguments[1]))

@@ -36,18 +36,15 @@ class LighthouseOptions:
     """The command-line options of the machine that hosts the lighthouse."""
 
     machines: int = 1
-    """Number of machines to wait for before training starts. More can join at any time."""
+    """Number of machines to wait for before training starts."""
     address: str | None = None
-    """HOST or HOST:PORT at which other machines reach this one, if a port mapping or `ssh -R` is in
-    between."""
+    """HOST[:PORT] at which other machines reach this one, through a port mapping or `ssh -R`."""
     host: str | None = None
-    """Local address to listen on. Default: that of the default route, or all addresses with
-    --address."""
+    """Local address to listen on. Default: that of the default route, or all with --address."""
     port: int = 29600
     """TCP port to listen on. It is the only one that other machines must be able to reach."""
     invitation_file: Path | None = None
-    """File to keep the invitation in until the run has finished. Default: a private file in
-    the user's cache folder."""
+    """File that keeps the invitation. Default: a private file in the user's cache folder."""
 
 
 class Listener:

@@ -301,7 +301,7 @@ def start_rank(command: RankCommand) -> ChildProcess:
     environment = os.environ | command.environment
     environment |= {SUPERVISOR_PID_VARIABLE: str(os.getpid()), ERROR_FILE: str(command.error_file)}
     # SIGINT during interpreter startup would print a traceback, so it stays blocked until
-    # rank_process unblocks it. Ranks stay in this session because Linux divides CPU time between
+    # rank_main unblocks it. Ranks stay in this session because Linux divides CPU time between
     # sessions first.
     with block_sigint():
         return ChildProcess(command.argv, command.log, env=environment, **command.streams)

@@ -7,9 +7,7 @@
 
 All but the last may be followed by a random horizontal flip, which mirrors the image.
 
-Shifts use kornia on whole batches (about 1.4 ms for 32 images of 32x32). Resized crops work on
-single images, which differ in shape, and use torch, which resizes uint8 much faster than kornia
-resizes floats. All transforms use torch's global generator, which `seeded_rng` seeds for each
+All transforms work on uint8, and use torch's global generator, which `seeded_rng` seeds for each
 batch.
 """
 
@@ -19,7 +17,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import partial
 from typing import Literal
 
 import numpy as np
@@ -49,14 +47,10 @@ class Augmentation:
         return f"{text}, no mirroring"
 
 
-@lru_cache
 def build_transform(
     augmentation: Augmentation, size: int, interpolation: str = "bilinear"
 ) -> Transform:
-    """Returns a function from uint8 images (H, W, C) to an augmented batch (B, C, size, size).
-
-    Importing kornia is slow, so call this once before forking workers.
-    """
+    """Returns a function from uint8 images (H, W, C) to an augmented batch (B, C, size, size)."""
     if augmentation.kind == "none":
         return stack_images
     if augmentation.kind in MIN_AREAS:
@@ -64,19 +58,19 @@ def build_transform(
         return lambda images: torch.cat(
             [_random_resized_crop(image, size, augmentation, mode) for image in images]
         )
-    from kornia import augmentation as kornia
+    return partial(_random_shifts, size=size, mirrors=augmentation.mirrors)
 
-    flip = kornia.RandomHorizontalFlip(p=0.5)
-    shift = kornia.RandomCrop((size, size), padding=max(1, size // 8))
 
-    def shift_and_flip(images: Sequence[np.ndarray]) -> Tensor:
-        # The round trip through floats is exact, because both transforms only move pixels.
-        batch = shift(stack_images(images).float())
-        if augmentation.mirrors:
-            batch = flip(batch)
-        return batch.to(torch.uint8)
-
-    return shift_and_flip
+def _random_shifts(images: Sequence[np.ndarray], size: int, mirrors: bool) -> Tensor:
+    """Shifts each image by up to an eighth of its side, and flips half of them if `mirrors`."""
+    max_shift = max(1, size // 8)
+    padded = functional.pad(stack_images(images), (max_shift,) * 4)
+    corners = torch.randint(2 * max_shift + 1, (len(images), 2)).tolist()
+    windows = []
+    for image, (top, left) in zip(padded, corners, strict=True):
+        window = image[:, top : top + size, left : left + size]
+        windows.append(window.flip(2) if mirrors and torch.rand(()) < 0.5 else window)
+    return torch.stack(windows)
 
 
 def _random_resized_crop(

@@ -63,7 +63,6 @@ class TrainingImages(Dataset[Batch]):
         self._data = data
         self._seed = seed
         self._epoch = torch.zeros((), dtype=torch.int64)
-        self._transform()  # imports kornia before workers fork
 
     def __len__(self) -> int:
         return len(self._data.train)

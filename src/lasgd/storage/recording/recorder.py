@@ -53,7 +53,7 @@ class Recorder(RuntimeComponent):
     """Records a run in a folder that `lasgd watch` can read.
 
     `lasgd.attach(run="runs/a")` creates one and also saves checkpoints, whereas
-    `lasgd.attach(run=lasgd.Recorder("runs/a"))` saves none. Both need the `record` extra. Every
+    `lasgd.attach(run=lasgd.Recorder("runs/a"))` saves none. Every
     rank has a recorder, but only the lowest live rank that shares the folder writes the progress,
     the evaluations, the final model, the timeline and run.json. A file that cannot be written
     causes a warning and does not stop training.
