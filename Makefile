@@ -1,4 +1,4 @@
-# `make train` and `make test` are all that a fresh clone needs; each first installs what it needs into .venv.
+# `make compare`, `make train` and `make test` are all that a fresh clone needs; each first installs what it needs into .venv.
 
 PYTHON ?= python3
 ARGS ?=
@@ -17,7 +17,7 @@ WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
 	$(addprefix tests/,algorithms common communication core storage system) \
 	--deselect tests/communication/transport/test_contract.py::TestZmqRelayed
 
-.PHONY: install windows train test test-smoke test-all test-wine check docs wheel
+.PHONY: install windows train compare test test-smoke test-all test-wine check docs wheel
 
 install: .venv/installed-dev
 
@@ -26,6 +26,10 @@ windows: .venv/installed-test  ## Windows' Python and PyTorch for Wine, or the r
 
 train: .venv/installed-train  ## digits on 4 local ranks; pass options as ARGS="--samples 20000"
 	@$(BIN)/lasgd train --data digits --ranks 4 $(ARGS)
+
+compare: .venv/installed-compare  ## the same job under DDP and lasgd, on an emulated slow link
+	@$(BIN)/lasgd compare --data digits --ranks 2 --algorithms sync_sgd,lasgd \
+	--condition link=50mbit --samples 6000 --evaluations 10 $(ARGS)
 
 # Many tests wait for processes or the disk, so there are more workers than two cores.
 test: .venv/installed-test  ## the tests that are not marked `slow`

@@ -21,6 +21,7 @@ OVERRIDE = "lasgd.runtime.optimizer.hyperparameters"
 
 UNEQUAL = "1, 1/4, 1/4, 1/4"
 VERY_UNEQUAL = "1, 1/10, 1/10, 1/10"
+EXPONENT_CASES = ["transformer | 6 ranks", "words | 6 ranks", "words | 16 ranks, D = 19"]
 
 
 class Mechanism(NamedTuple):
@@ -63,6 +64,12 @@ MECHANISMS = {
     ),
     "Adam's factor n^(3/8)": Mechanism(
         {f"{MOMENTUM}.ADAM_LR_EXPONENT": 0.0}, ["transformer | 4 ranks", "words | 4 ranks"]
+    ),
+    "Adam's exponent: 1/4 instead of 3/8": Mechanism(
+        {f"{MOMENTUM}.ADAM_LR_EXPONENT": 1 / 4}, EXPONENT_CASES
+    ),
+    "Adam's exponent: 1/2 instead of 3/8": Mechanism(
+        {f"{MOMENTUM}.ADAM_LR_EXPONENT": 1 / 2}, EXPONENT_CASES
     ),
     "longer steps for embedding tables": Mechanism(
         {f"{MOMENTUM}.RARE_ROWS_LR_EXPONENT": 0.0},

@@ -161,8 +161,8 @@ MAX_OUTER_MOMENTUM_WITH_ADAM = 0.65
 """The maximum default outer momentum when the local optimizer is Adam or a variant of it."""
 
 ADAM_LR_EXPONENT = 3 / 8
-"""With n ranks, the learning rate of Adam-like optimizers is multiplied by n to this power. It was
-chosen with small language models, in experiments that are no longer stored."""
+"""With n ranks, the learning rate of Adam-like optimizers is multiplied by n to this power. The
+ablation in docs/design/ablation.md compares it with 0, 1/4 and 1/2."""
 
 RARE_ROWS_LR_EXPONENT = 1 / 4
 """The learning rate of a table whose rows few batches touch is additionally multiplied by n to this
