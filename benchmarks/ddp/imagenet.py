@@ -4,7 +4,7 @@ The data is 20 classes of Tiny ImageNet. Each of two hosts has one core, and no 
 reference is DDP on an unlimited link, with the best of three learning rates, which all methods use.
 On the slow link, an fp32 all-reduce takes ten of its steps.
 
-DDP and its fp16 hook would take up to half an hour there, so they are timed on their first steps
+DDP and its fp16 hook would take ten minutes or more there, so they are timed on their first steps
 and given the reference's accuracies. public_trainers.py says how to set up the folder WORK.
 """
 
@@ -27,11 +27,11 @@ from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
 
 OPTIONS = (
-    "--model resnet10t --model-kwargs channels=(32,64,96,128) stem_width=16 --num-classes 20 "
+    "--model resnet10t --model-kwargs channels=(16,32,64,128) stem_width=8 --num-classes 20 "
     "--img-size 64 --scale 0.35 1 --channels-last --epochs 8 --warmup-epochs 1 --sched-on-updates "
-    "--workers 1 --device cpu --output . --experiment output"
+    "--color-jitter 0 --workers 1 --device cpu --output . --experiment output"
 )
-MODEL_BYTES = 4 * 501_712
+MODEL_BYTES = 4 * 311_458
 JOINT_BATCH = 128
 RATES = (0.2, 0.4, 0.8)
 SEEDS = (0, 1, 2)
