@@ -116,9 +116,9 @@ def test_no_path_repeats_a_word():
         assert len(set(words)) == len(words), name
 
 
-def test_two_modules_share_a_name_only_if_they_do_the_same_job():
+def test_no_two_modules_share_a_name():
     names = Counter(path.stem for path in MODULES.values())
-    assert {name for name, count in names.items() if count > 1} == {"unlike_data"}
+    assert {name for name, count in names.items() if count > 1} == set()
 
 
 def test_the_folders_of_the_tests_mirror_those_of_the_source():

@@ -150,7 +150,7 @@ def ddp(model: nn.Module, _: torch.optim.Optimizer) -> Iterator[nn.Module]:
     yield nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
 
 
-@mock.patch.object(round_plan, "WARM_UP_STEPS", 1)
+@mock.patch.object(round_plan, "PACE_RAMP_STEPS", 1)
 def run_rank(method: str, size: str) -> None:
     """Prints the cost of steps with the `method` and without it."""
     dist.init_process_group("gloo")

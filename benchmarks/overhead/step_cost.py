@@ -102,7 +102,7 @@ def mean_step_s(
     return seconds / TIMED_STEPS
 
 
-@mock.patch.object(round_plan, "WARM_UP_STEPS", 1)
+@mock.patch.object(round_plan, "PACE_RAMP_STEPS", 1)
 def run_rank(pairs: int) -> None:
     """Measures all cases. Rank 0 prints each one's pairs of step times, without and with lasgd."""
     torch.set_num_threads(1)

@@ -102,7 +102,7 @@ MECHANISMS = {
         [f"{MOMENTUM}.has_low_precision", f"{MOMENTUM}.with_precisions"],
     ),
     "the rules for Adagrad and RMSprop": Mechanism(
-        {f"{CORE}update_rule.optimizer_rules.RULES": {}},
+        {f"{MOMENTUM}.RULES": {}},
         ["factorization-adagrad | 4 ranks", "perceptron-rmsprop | 4 ranks"],
     ),
     "at least four fragments": Mechanism(
@@ -137,7 +137,7 @@ MECHANISMS = {
     "weighting by speed": Mechanism(
         {f"{SPEEDS}.EQUAL_SPEED": 0.0},
         [f"transformer | {VERY_UNEQUAL}", f"convnet | {UNEQUAL}"],
-        [SPEEDS, f"{CORE}weighting.recent_steps"],
+        [f"{SPEEDS}.SpeedWeighting", f"{SPEEDS}.RecentSteps"],
     ),
     "longer steps on slow ranks": Mechanism(
         {f"{SPEEDS}.MAX_LR_SCALE": 1.0}, [f"transformer | {UNEQUAL}", f"convnet | {UNEQUAL}"]
@@ -151,7 +151,7 @@ MECHANISMS = {
         ],
     ),
     "another rule for speeds without outer momentum": Mechanism(
-        {f"{CORE}run_state.run_state.SpeedWeighting": lambda is_enabled, _: SpeedWeighting(True)},
+        {f"{CORE}agreement.run_state.SpeedWeighting": lambda is_enabled, _: SpeedWeighting(True)},
         [
             f"convnet-plain | {UNEQUAL}",
             f"convnet-plain | {VERY_UNEQUAL}",
@@ -206,17 +206,17 @@ MECHANISMS = {
         [f"{CONTROLLER}.CommunicationController.probe"],
     ),
     "ending with the latest mean": Mechanism(
-        {f"{CORE}run_state.end_plan.MIN_END_S": math.inf},
+        {f"{CORE}agreement.end_plan.MIN_END_S": math.inf},
         ["transformer | 2 ranks, D = 400"],
         [
             f"{FORMAT}.RoundFormat.exact_average_s.fget",
-            f"{CORE}run_state.end_plan.EndPlan.limit_final_average",
+            f"{CORE}agreement.end_plan.EndPlan.limit_final_average",
         ],
     ),
     "rescaling of small updates": Mechanism(
-        {f"{CORE}update_rule.update_scales.MIN_EXPONENT": math.inf},
+        {f"{CORE}update_rule.scales.MIN_EXPONENT": math.inf},
         ["constant | 2 ranks, D = 400"],
-        [f"{CORE}update_rule.update_scales"],
+        [f"{CORE}update_rule.scales"],
     ),
     "Adam's extra gain in sparse rounds": Mechanism(
         {f"{OVERRIDE}.extra_sparse_gain": _no_factor},

@@ -1,8 +1,8 @@
 """Trains one PyTorch model on unequal machines, and averages their replicas in the background.
 
-Each package imports only from those above it:
+Each package imports only from the packages that are listed above it:
 
-    system          what differs between Linux, macOS and Windows
+    system          the code that differs between Linux, macOS and Windows
     common          errors, devices, and the validation of messages from peers
     core            the state and arithmetic of averaging, without I/O
     algorithms      LASGD and its baselines, as coroutines

@@ -1,4 +1,4 @@
-"""The commands `lasgd`, `python -m lasgd` and `torchrun -m lasgd train ...`."""
+"""The entry point of `lasgd`, `python -m lasgd` and `torchrun -m lasgd train ...`."""
 
 import os
 import sys
@@ -17,7 +17,7 @@ from lasgd.system import host, signals, terminal
 def main() -> int:
     """Runs the command and returns its exit status.
 
-    Ctrl-C ends it at once, even while packages are being imported.
+    Ctrl-C ends the command at once, even while packages are being imported.
     """
     # Any other handler means that the parent process has told us to ignore SIGINT. Code that needs
     # to clean up uses `raise_on_sigint` to get KeyboardInterrupt back.
@@ -34,15 +34,16 @@ def main() -> int:
 
 
 def _hide_invitation() -> None:
-    """Starts this process anew with the invitation in its environment, instead of its arguments.
+    """Restarts this process with the invitation moved from its arguments to its environment.
 
-    Every user of a machine can list the arguments of its processes.
+    The invitation contains the run's secret, and every user of a machine can list the arguments of
+    all processes.
     """
     words = sys.orig_argv
     for index, word in enumerate(words):
         invitation = re.fullmatch(r"(--join=)?(lasgd-[A-Z2-7]{40,})", word)
         is_script = word.endswith(".py") and index > len(words) - len(sys.argv)
-        if word == "--" or is_script:  # what follows is the program's
+        if word == "--" or is_script:  # the remaining arguments belong to the user's program
             return
         if invitation and (invitation[1] or words[index - 1] == "--join"):
             begin = index if invitation[1] else index - 1

@@ -1,4 +1,4 @@
-"""The advanced options of `lasgd.attach`."""
+"""The advanced options of `lasgd.attach`, and range checks for numeric options."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from lasgd.communication.network.sockets import parse_address
 from lasgd.communication.transport.base import TransportFactory
 from lasgd.communication.transport.selection import TRANSPORTS, TransportSelector
 from lasgd.core.collectives.codecs import check_wire
-
-# Checks of numeric options, whose errors name the option.
 
 
 def check_integers(minimum: int, **values: int) -> None:
@@ -67,41 +65,43 @@ class AveragingConfig:
     """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco" or
     {"boost": 0}."""
     wire: str = "auto"
-    """The format in which "lasgd" sends averages, such as "fp32", "int8" or "sparse". "auto"
-    follows the link. `WIRE_FORMATS` in core/collectives/codecs.py lists them all."""
+    """The format in which "lasgd" sends averages, such as "fp32", "int8" or "sparse". "auto" adapts
+    the format to the speed of the link. `WIRE_FORMATS` in core/collectives/codecs.py lists them
+    all."""
     fragments: int | Literal["auto"] = "auto"
-    """The number of slices of the model, of which each round averages one. "auto" means 4, or 1
-    for a tiny model without outer momentum."""
+    """The number of slices that the model is split into. Each round averages one slice. "auto"
+    means 4, or 1 for a tiny model without outer momentum."""
     steps_per_round: float | Literal["auto"] = "auto"
     """The minimum number of local steps of the fastest ranks between two rounds. Rounds are at most
     30 s apart. "auto" means 1, and for "lasgd" up to 3 if rounds take CPU time from training."""
     averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
-    """Where a GPU model's averaging buffers are, about three copies of the parameters: "device" or
-    "host". The default is LASGD_AVERAGES_ON, or else "auto": on the GPU if it has ample room."""
+    """Where to keep the averaging buffers of a GPU model: "device" or "host". They take about three
+    times the memory of the parameters. The default is LASGD_AVERAGES_ON, or else "auto", which uses
+    the GPU if it has ample free memory."""
     ddp: bool = False
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""
 
     checkpoints: int = 10
-    """Divides the budget into this many intervals, after which `attach(run=...)` saves a
-    checkpoint. A run that finishes or is stopped saves one even with 0."""
+    """The number of checkpoints that `attach(run=...)` saves at equal intervals of the budget. Even
+    with 0, a run saves a checkpoint when it finishes or is stopped."""
     checkpoint_every_s: float = 300.0
-    """The maximum time between checkpoints; 0 disables it. The first ones are due sooner, at 15 s,
-    30 s, 60 s."""
+    """The maximum time between checkpoints; 0 means no limit. The first checkpoints are due sooner,
+    at 15 s, 30 s and 60 s."""
 
     start_timeout_s: float = 120.0
     """The time in which all ranks must start and complete their first round."""
     must_match: Mapping[str, Any] | None = None
     """Settings of your script that `attach` checks for equality on all ranks."""
     lighthouse: str | None = field(default_factory=lambda: os.environ.get("LASGD_LIGHTHOUSE"))
-    """The HOST:PORT of the membership server, by default LASGD_LIGHTHOUSE. With it, ranks may fail
-    and join."""
+    """The HOST:PORT of the membership server, by default LASGD_LIGHTHOUSE. Setting it makes the run
+    elastic, so that ranks may fail and join."""
     transport: str | TransportFactory = field(
         default_factory=lambda: os.environ.get("LASGD_TRANSPORT") or "auto"
     )
-    """Either "zeromq" (encrypted, works through NAT), "gloo" (for a trusted cluster), or a factory.
-    The default is LASGD_TRANSPORT, or else "auto": Gloo between Linux processes on one host or in a
-    static run inside a cluster, and otherwise ZeroMQ."""
+    """How the ranks communicate: "zeromq" (encrypted, works through NAT), "gloo" (for a trusted
+    cluster), or a factory. The default is LASGD_TRANSPORT, or else "auto": Gloo between Linux
+    processes on one host or in a static run inside a cluster, and otherwise ZeroMQ."""
 
     def __post_init__(self) -> None:
         check_integers(0, checkpoints=self.checkpoints)

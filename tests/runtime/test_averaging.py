@@ -574,7 +574,7 @@ def test_the_first_step_starts_and_finish_ends():
     averaging, optimizer = attach(
         model, ScriptedNetwork(1, deliver_at_once=True).group(0), samples=3
     )
-    with pytest.raises(ConfigurationError, match="call wait_end between start and close"):
+    with pytest.raises(ConfigurationError, match="can end only between start and close"):
         averaging.runtime.wait_end()
     while not averaging.finished:
         train_step(model, optimizer, 0)

@@ -58,19 +58,19 @@ def let_everyone_read(path) -> None:
 
 def test_a_private_file_is_refused_once_others_can_read_it(tmp_path):
     path = tmp_path / "Zoë's 机 secret"
-    files.write(path, "sésame\n")
-    assert files.read(path, 100) == "sésame\n"
+    files.write_private(path, "sésame\n")
+    assert files.read_private(path, 100) == "sésame\n"
     let_everyone_read(path)
     with pytest.raises(PermissionError, match="others can read it"):
-        files.read(path, 100)
+        files.read_private(path, 100)
 
 
 def test_overwriting_a_public_file_makes_it_private(tmp_path):
     path = tmp_path / "invitation"
     path.touch()
     let_everyone_read(path)
-    files.write(path, "new")
-    assert files.read(path, 100) == "new"
+    files.write_private(path, "new")
+    assert files.read_private(path, 100) == "new"
     assert os.listdir(tmp_path) == ["invitation"]
 
 
@@ -79,8 +79,8 @@ def test_writers_that_do_not_overwrite_all_read_the_first_file(tmp_path):
     seen = []
 
     def write_and_read(text: str) -> None:
-        files.write(path, text, overwrites=False)
-        seen.append(files.read(path, 100))
+        files.write_private(path, text, overwrites=False)
+        seen.append(files.read_private(path, 100))
 
     threads = [threading.Thread(target=write_and_read, args=(str(n),)) for n in range(8)]
     for thread in threads:
@@ -92,11 +92,11 @@ def test_writers_that_do_not_overwrite_all_read_the_first_file(tmp_path):
 
 def test_a_folder_that_others_can_change_is_not_private(tmp_path):
     folder = tmp_path / "cache" / "lasgd"
-    files.create_folder(folder)
-    files.create_folder(folder)
+    files.create_private_folder(folder)
+    files.create_private_folder(folder)
     if sys.platform == "win32":
         let_everyone_read(folder)  # there, it gives all rights
     else:
         folder.chmod(0o777)
     with pytest.raises(PermissionError, match="others can write"):
-        files.create_folder(folder)
+        files.create_private_folder(folder)

@@ -10,7 +10,7 @@ Every rank runs two coroutines at the same time. `compute` trains on the trainin
     hand over    copy the part of x_i that is averaged next
 
 `communicate` averages on a background thread, the communicator. The model is cut into slices, the
-fragments. A round averages one of them, and a cycle is one round for each:
+fragments. A round averages one fragment, and a cycle is one round for each fragment:
 
     snapshot     s_i = x_i + r_i                  from the copy, when a round begins
     average      m   = sum_j w_j s_j / sum_j w_j  all-reduce, while local steps continue
@@ -57,7 +57,7 @@ MAX_BOOST = 10
 class AlgorithmSettings:
     """The settings of LASGD.
 
-    Both move the mean, equally on all ranks:
+    Both settings move the mean, equally on all ranks:
 
     - Outer momentum adds beta (m - m') to the correction. It replaces most of the local momentum,
       which would amplify one rank's noise before it is averaged. Source: J. Wang, V. Tantia,
@@ -187,7 +187,7 @@ def agree_on_scales(replica: Replica, run_state: SharedRunState) -> Requests:
 
 
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
-    """Returns kappa for the current members of the run."""
+    """Returns the strength of the boost for the current members of the run."""
     if run_state.writes.are_recurring:
         return 0.0
     if run_state.membership.some_lack_mean:

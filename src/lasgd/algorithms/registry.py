@@ -54,8 +54,8 @@ class Algorithm:
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
     shares_run_state: bool = True
-    """True if ranks share progress through the round header and finish together. Otherwise each
-    stops by itself."""
+    """True if ranks share progress through the status header and finish together. Otherwise each
+    rank stops by itself."""
     supports_fragments: bool = False
     """True if the model can be averaged one fragment per round. Otherwise it is always averaged
     whole."""
@@ -80,7 +80,7 @@ class Algorithm:
     average."""
 
     def fragments(self, requested: int | Literal["auto"], elements: int) -> int:
-        """Returns the number of fragments for a model with so many averaged `elements`."""
+        """Returns the number of fragments for a model with `elements` averaged values."""
         if not self.supports_fragments:
             return 1
         if requested != "auto":
@@ -91,7 +91,7 @@ class Algorithm:
         return 1
 
     def steps_per_round(self, requested: float | Literal["auto"]) -> float | Literal["auto"]:
-        """Returns the pace of rounds. Only algorithms with fragments adapt it to their cost."""
+        """Returns the local steps between rounds. Without fragments, "auto" means 1."""
         if requested == "auto" and not self.supports_fragments:
             return 1.0
         return requested
@@ -252,7 +252,7 @@ def names() -> tuple[str, ...]:
 def find(name: str, settings: Mapping[str, Any] | None = None) -> Algorithm:
     """Returns the algorithm `name`, with `settings` in place of its defaults.
 
-    Raises ConfigurationError for unknown names, with the nearest known one, and for settings of
+    Raises ConfigurationError for unknown names, with the nearest known name, and for settings of
     other algorithms.
     """
     if not isinstance(name, str) or name not in _ALGORITHMS:

@@ -2,6 +2,6 @@
 
 attach          `lasgd.attach` and `lasgd.connect`
 arguments       validates the arguments of `attach`
-planning        derives the plan of a run from those arguments, equally on all ranks
+planning        derives the plan of a run from those arguments, and checks that ranks agree
 launcher_link   reports to `lasgd run`, and leaves the run on SIGTERM or Ctrl-C
 """

@@ -19,7 +19,7 @@ WEIGHTINGS = ("samples", "shard")
 
 
 def check_arguments(arguments: RunArguments, is_elastic: bool) -> None:
-    """Checks what needs no other rank. Raises ConfigurationError."""
+    """Validates the arguments without contacting other ranks. Raises ConfigurationError."""
     if (arguments.samples is None) == (arguments.seconds is None):
         raise ConfigurationError("give the budget as samples or as seconds: one of the two")
     if arguments.samples is not None:
@@ -65,7 +65,7 @@ def combine_models(argument: Any) -> Any:
 def unwrap_optimizers(argument: Any) -> list[Optimizer]:
     """Returns a list of the optimizers without framework wrappers.
 
-    Raises ConfigurationError for unsupported ones.
+    Raises ConfigurationError if an optimizer is not supported.
     """
     if not isinstance(argument, list | tuple):
         argument = [argument]
@@ -84,14 +84,15 @@ def _unwrap(optimizer: Any) -> Any:
     if type(optimizer).__name__ == "Lookahead":  # several libraries define this class
         raise ConfigurationError(
             "Lookahead pulls the weights back towards older ones, which partly undoes every "
-            "average. Give lasgd.attach the optimizer within it, and call that one's step() in "
-            "your loop"
+            "average. Give lasgd.attach the optimizer within it, and call that optimizer's step() "
+            "in your loop"
         )
     base = getattr(optimizer, "base_optimizer", None)
     if isinstance(base, Optimizer):  # SAM and its variants step this optimizer once per batch
         return _unwrap(base)
     inner = getattr(optimizer, "optimizer", None)
-    # Wrappers forward attribute lookups, so only `__dict__` shows whether this has its own hooks.
+    # Wrappers forward attribute lookups, so only `__dict__` shows whether an object has its own
+    # hooks.
     has_hooks = "_optimizer_step_post_hooks" in getattr(optimizer, "__dict__", {})
     if isinstance(inner, Optimizer) and not has_hooks:
         return _unwrap(inner)

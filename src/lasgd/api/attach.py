@@ -56,7 +56,7 @@ def attach(
     config: AveragingConfig | None = None,
     group: RankGroup | Transport | None = None,
 ) -> Averaging:
-    """Averages `model` with those of all other ranks, in the background of a training loop.
+    """Averages `model` with the other ranks' models, in the background of a training loop.
 
     Call it on every rank. As with DistributedDataParallel (DDP), all ranks start from the weights
     of rank 0:
@@ -69,9 +69,9 @@ def attach(
         if averaging.is_leader:  # here all replicas have identical weights
             torch.save(model.state_dict(), "model.pt")
 
-    Persistent floating-point buffers are averaged, and so is every parameter from the time when it
-    is trained: it may be unfrozen or added to an optimizer at any step. Other buffers are copied
-    from one rank at the end of the run. Optimizer state, frozen parameters and tensors named in
+    Persistent floating-point buffers are averaged, and so is every parameter once it is trained. A
+    parameter may be unfrozen or added to an optimizer at any step. Other buffers are copied from
+    one rank at the end of the run. Optimizer state, frozen parameters and tensors named in
     `_ddp_params_and_buffers_to_ignore` stay local. Between two steps, the script may swap, load,
     mask or clamp the weights. Within `batches` and `epochs`, and only there, the global generators
     of torch, `random` and NumPy are seeded differently on each rank.
@@ -81,7 +81,7 @@ def attach(
             multi-GPU nodes, wrap it with DDP or `fully_shard` over the ranks of one node
             (docs/how-to/multi-gpu.md).
         optimizer: One optimizer or several. Any torch optimizer except LBFGS is supported.
-        samples: The number of samples to train on, summed over all ranks. Pass either this or
+        samples: The number of samples to train on, summed over all ranks. Pass either `samples` or
             `seconds`.
         seconds: The duration of the run.
         batch_size: The number of samples per training iteration on this rank, including gradient
@@ -91,17 +91,18 @@ def attach(
             learning rate and momentum, the outer momentum and the boost are derived from them. If
             False, ranks use your values unchanged.
         weighting: How much each rank's data counts if ranks have their own data. With "samples", a
-            faster rank's data counts more. With "shard", all count equally, as with DDP. The
+            faster rank's data counts more. With "shard", all ranks count equally, as with DDP. The
             default is "samples", with a warning if the speeds of such ranks differ
             (docs/how-to/data-loading.md).
         timeout_s: The timeout of one averaging round.
         run: The folder for the checkpoints and the records of the run. If any rank's folder has a
-            checkpoint, all ranks resume from the newest. A larger budget extends a finished run.
-            Hosts need not share the folder. `Averaging.register_state` adds further objects to the
-            checkpoints. A `Recorder` instead of a path records the run without checkpoints.
+            checkpoint, all ranks resume from the newest checkpoint. A larger budget extends a
+            finished run. Hosts need not share the folder. `Averaging.register_state` adds further
+            objects to the checkpoints. A `Recorder` instead of a path records the run without
+            checkpoints.
         trackers: Where to log metrics: "tensorboard", "wandb", or objects with `log(numbers,
             samples)` and `close()`.
-        config: All other options.
+        config: The advanced options.
         group: The result of `connect`, or a connected transport. The averaging takes ownership of
             it.
 
@@ -136,7 +137,7 @@ def attach(
 def _wait_attached(
     model: nn.Module, arguments: RunArguments, files: RunFiles, given: RankGroup | Transport | None
 ) -> Averaging:
-    """The steps of `attach`. Collective. If one fails, the other ranks learn why."""
+    """Runs the steps of `attach`. Collective. If a step fails, the other ranks are told why."""
     config = arguments.config
 
     def wait_group() -> RankGroup:
@@ -182,7 +183,8 @@ def _wait_attached(
 def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> RankGroup:
     """Connects to the other ranks.
 
-    `attach` calls it, unless you need the group earlier and pass it as `group`.
+    `attach` calls this function itself. If you need the group earlier, call it yourself and pass
+    the result to `attach` as `group`.
 
     Args:
         config: With `config.lighthouse` the run is elastic. Otherwise torchrun's environment
@@ -229,7 +231,7 @@ def _explaining_out_of_memory() -> Iterator[None]:
 
 
 def _on_error(stack: ExitStack, release: Callable[[str], None]) -> None:
-    """Calls `release` with a description of the exception if the block of `stack` raises one."""
+    """Makes `stack` call `release` with a description of any exception that its block raises."""
 
     def on_exit(kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
         if kind is not None:

@@ -1,4 +1,8 @@
-"""Connects a rank to `lasgd run`, which replaces lost ranks and forwards stop signals."""
+"""Connects a rank to `lasgd run --elastic`, which replaces lost ranks and forwards stop signals.
+
+`LauncherLink` reports the rank's state and handles the signals. `FallbackSaver` saves the trained
+model if no script can be expected to save it.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +22,12 @@ from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.training_loop import RankRuntime
 from lasgd.storage.run_folder.model_file import save_model
 
-# Saves a trained model under `lasgd run` if no script can be expected to save it.
-
 
 class FallbackSaver:
-    """Saves the leader's model in the two cases in which a run would succeed without any model.
+    """Saves the model if the run would otherwise succeed without leaving a model behind.
 
-    It does nothing if the run has a folder, which gets the model anyway.
+    That happens if the run has lost rank 0 and the script saves only on that rank, or if the last
+    rank is preempted. A run with a run folder needs no fallback, because the model is saved there.
     """
 
     def __init__(self, runtime: RankRuntime):
@@ -72,8 +75,8 @@ class FallbackSaver:
 
 
 STARTUP_STEPS = 3
-"""A program that fails within its first steps would fail again, so the launcher does not restart
-it."""
+"""The number of local steps after which a rank reports that it is training. A program that fails
+earlier would fail again, so the launcher does not restart it."""
 
 
 class LauncherLink(RuntimeComponent):
@@ -98,7 +101,7 @@ class LauncherLink(RuntimeComponent):
         runtime.loop.on_iteration(self._after_iteration)
 
     def on_idle(self) -> None:
-        """Leaves on a stop signal although no iteration follows."""
+        """Handles a stop signal while the rank has no samples, and so runs no iteration."""
         self._after_iteration()
 
     def wait_finalized(self) -> None:
@@ -108,14 +111,14 @@ class LauncherLink(RuntimeComponent):
         self.close()  # there is no run left to leave
 
     def close(self) -> None:
-        """Restores the signal handlers, and reports it if the rank has left the run on purpose."""
+        """Restores the signal handlers, and tells the launcher if the rank has left on purpose."""
         with contextlib.suppress(ValueError):  # not on the main thread
             self._handlers.close()
         if self._runtime.run_state.end is EndReason.DEPARTED:
             self._report("left")
 
     def _on_signal(self, signum: int, frame: object) -> None:
-        """Records the signal. It may interrupt a step, so the rank exits after the iteration."""
+        """Records a stop signal. It may interrupt a step, so the rank exits after the iteration."""
         if os.getpid() != self._pid:  # a forked worker has inherited the handler
             signal.signal(signum, signal.SIG_DFL)
             signal.raise_signal(signum)

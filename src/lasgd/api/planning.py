@@ -36,8 +36,8 @@ def wait_plan(arguments: RunArguments, role: Role, group: RankGroup, files: RunF
     """Decides which tensors are averaged, and with which outer momentum. Collective."""
     batch_size = role.wait_batch_size(arguments.batch_size)
     algorithm = arguments.algorithm
-    # Only lasgd on a lone rank can add parameters later. Otherwise the layout has all parameters
-    # that might be trained.
+    # Only lasgd without multi-GPU nodes can add parameters later. Otherwise the layout has all
+    # parameters that might be trained.
     optimized = None
     if algorithm.supports_fragments and role.is_alone:
         optimized = optimizer_parameters(arguments.optimizers)
@@ -94,12 +94,12 @@ def shared_settings(plan: RunPlan) -> dict[str, Any]:
 def wait_synchronized(plan: RunPlan, files: RunFiles) -> Mapping[int, int]:
     """Compares the settings and models of all ranks, and gives them the same weights. Collective.
 
-    If a rank has a checkpoint, all get that instead. Returns the samples per step of each initial
-    member. Raises ConfigurationError if the ranks differ, and PeerError.
+    If any rank has a checkpoint, all ranks load that checkpoint instead. Returns the samples per
+    step of each initial member. Raises ConfigurationError if the ranks differ, and PeerError.
     """
     role = plan.role
     group = plan.group
-    if not role.is_member:  # it gets the weights from its leader
+    if not role.is_member:  # a follower gets the weights from its leader
         batch_sizes = dict.fromkeys(group.members, plan.batch_size)
         role.wait_members(group)
         return batch_sizes
@@ -132,7 +132,7 @@ def wait_synchronized(plan: RunPlan, files: RunFiles) -> Mapping[int, int]:
 def _wait_adaptation(
     arguments: RunArguments, group: RankGroup, layout: FlatLayout, adapts_steps: bool
 ) -> _Adaptation:
-    """Returns the outer momentum and the boost with which the run starts. Collective."""
+    """Returns the run's outer momentum and boost, and the low-precision flags. Collective."""
     own = [has_low_precision(param_group) for param_group in arguments.param_groups]
     timeout_s = arguments.config.start_timeout_s
 
@@ -148,7 +148,7 @@ def _wait_adaptation(
     if adapts_steps:
         settings = _derive_settings(arguments, group.planned_world_size, layout, low_precision)
     # A joining rank has derived other values, from another world size or from a later point of a
-    # schedule, and takes those of the initial members instead.
+    # schedule, and takes the values of the initial members instead.
     if initial := group.rendezvous.share_startup_value("outer", encode([settings, low_precision])):
         return decode(initial, "the lighthouse", "the outer momentum", schema=_Adaptation)
     return settings, low_precision
@@ -168,6 +168,6 @@ def _derive_settings(
         fragments = arguments.config.fragments
     settings = default_outer_settings(param_groups, world_size, fragments, given)
     algorithm = registry.find(arguments.algorithm.name, settings)
-    if "outer_momentum" in (given or {}):  # otherwise each parameter group limits its own
+    if "outer_momentum" in (given or {}):  # otherwise it is limited per parameter group
         check_momentum(param_groups, algorithm.outer_momentum)
     return asdict(algorithm.settings)

@@ -77,8 +77,8 @@ class CommonRunSettings(TrainSettings):
     evaluations: Annotated[int, Field(ge=0, le=10_000)] = 20
     """Number of snapshots of the averaged model to save during each run and evaluate afterwards."""
     checkpoints: Annotated[int, Field(ge=0, le=10_000)] = 0
-    """Number of checkpoints to save during each run. An interrupted run starts again, so it needs
-    none."""
+    """Number of checkpoints to save during each run. An interrupted run starts again, so a
+    comparison needs none."""
 
 
 StringList = Annotated[list[str], Parameter(show_default=",".join)]
@@ -100,7 +100,7 @@ class ComparisonOptions(BaseModel):
         default=None,
         description=(
             "Learning rates to try, separated by commas. Each algorithm tries all of them with the "
-            "first seed under each condition, and keeps the one with the lowest final loss. "
+            "first seed under each condition, and keeps the rate with the lowest final loss. "
             "Default: all use --lr."
         ),
     )
@@ -132,7 +132,7 @@ def compare(
     """Runs `lasgd compare` and returns its exit code.
 
     Args:
-        out: Folder for the results: a new one, or that of a comparison to continue. Default:
+        out: Folder for the results, either new or holding a comparison to continue. Default:
             runs/compare-TIME.
     """
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
@@ -144,7 +144,7 @@ def compare(
     plan = build_plan(selection, settings, preset)
     runner = ComparisonRunner(plan, out)
     with report_unexpected_errors(out), fail_safe_output():
-        # This may unpack an archive, so it is done once, before any run.
+        # The check may unpack an archive, so it is done once, before any run.
         print_line(check_data_and_model(plan.shared))
         try:
             runner.run()

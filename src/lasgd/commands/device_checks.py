@@ -1,4 +1,4 @@
-"""Tries each device in two child processes, so that a crash or a hang is a result too."""
+"""Tests training on each device in two child processes, so that crashes and hangs are reported."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from lasgd.launcher.processes.child import describe_exit
 
 TRIAL = ("-P", "-m", "lasgd.commands.device_trial")
 TIMEOUT_S = 180.0
-"""The time for one trial, which also imports PyTorch and initializes the device."""
+"""The time limit of one trial, which also imports PyTorch and initializes the device."""
 MAX_LOSS_RATIO = 0.7
-"""The loss usually falls below a tenth of the initial one."""
+"""The largest ratio of the final to the initial loss that passes. It is usually below 0.1."""
 
 REMEDY = "Please open an issue with this output. Until it is solved, train on another device."
 
 
 def check_devices() -> list[DiagnosticResult]:
-    """Checks one GPU of each model, or else the CPU."""
+    """Checks one GPU of each hardware model, or the CPU if there is no GPU."""
     device_type = devices.accelerator_type()
     if device_type is None:
         return [check_device(devices.CPU)]
@@ -46,7 +46,7 @@ def check_devices() -> list[DiagnosticResult]:
 
 
 def check_device(device: torch.device) -> DiagnosticResult:
-    """Checks that a rank on `device` and one on the CPU learn, and end with identical weights."""
+    """Checks that a rank on `device` and a rank on the CPU learn and end with identical weights."""
     topic = f"training on {device}"
     try:
         first, second = _wait_trial([device, devices.CPU])
@@ -55,7 +55,7 @@ def check_device(device: torch.device) -> DiagnosticResult:
     if first["digest"] != second["digest"]:
         return failure(topic, "the final weights of two ranks differ", REMEDY)
     before, after = first["losses"]
-    detail = f"two ranks end with identical weights, and a loss of {after:.2f} after {before:.2f}"
+    detail = f"two ranks end with identical weights; the loss went from {before:.2f} to {after:.2f}"
     if after <= MAX_LOSS_RATIO * before:  # false for NaN
         return DiagnosticResult(topic, detail)
     return failure(topic, detail, REMEDY)
@@ -93,7 +93,7 @@ def _wait_trial(rank_devices: Sequence[torch.device]) -> list[dict[str, Any]]:
 
 
 def _wait_succeeded(processes: Sequence[subprocess.Popen[bytes]], folder: Path) -> None:
-    """Waits until all ranks have exited. Raises LasgdError as soon as one fails or time is up."""
+    """Waits until all ranks have exited. Raises LasgdError on the first failure or a timeout."""
     deadline_s = time.perf_counter() + TIMEOUT_S
     while time.perf_counter() < deadline_s:
         codes = [process.poll() for process in processes]
@@ -105,7 +105,7 @@ def _wait_succeeded(processes: Sequence[subprocess.Popen[bytes]], folder: Path) 
         if None not in codes:
             return
         time.sleep(POLL_INTERVAL_S)
-    raise LasgdError(f"no result after {TIMEOUT_S:g} s: it hangs, or the machine is busy")
+    raise LasgdError(f"no result after {TIMEOUT_S:g} s: training hangs, or the machine is busy")
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

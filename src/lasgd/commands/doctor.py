@@ -33,8 +33,8 @@ def doctor(
 
     Args:
         join: The invitation of a run, or a file that holds it. Default: LASGD_INVITATION.
-        address: HOST:PORT of that run's first machine, if this one reaches it at another address
-            than the invitation's.
+        address: HOST:PORT of the run's first machine, if this machine cannot reach it at the
+            address in the invitation.
         out: Folder whose disk is checked.
         skip_devices: Do not train on this host's devices. --join implies it.
     """

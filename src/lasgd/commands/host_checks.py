@@ -33,7 +33,7 @@ MIN_OPEN_FILES = 1024
 class DiagnosticResult:
     """The result of one diagnostic check.
 
-    Only what prevents a run is an error. Any other remedy is advice.
+    Only a problem that prevents a run is an error. The remedy of any other result is advice.
     """
 
     topic: str
@@ -65,7 +65,7 @@ def check_host(run_folder: Path) -> list[DiagnosticResult]:
 
 
 def external_address() -> str:
-    """Returns the address at which other hosts probably reach this one, or else a loopback one."""
+    """Returns the address at which other hosts probably reach this host, or a loopback address."""
     address = local_address("", configured_interface())
     if not is_loopback(address):
         return address
@@ -119,7 +119,7 @@ def _check_gpus() -> DiagnosticResult:
         return DiagnosticResult(
             "GPUs", ", ".join(f"{names.count(name)} x {name}" for name in dict.fromkeys(names))
         )
-    # The device files tell a host without GPUs from one whose GPUs PyTorch cannot use.
+    # The device files tell a host without GPUs from a host whose GPUs PyTorch cannot use.
     if not host.has_nvidia_gpu():
         return DiagnosticResult("GPUs", "none")
     cuda = torch.version.cuda
@@ -198,7 +198,8 @@ def _check_open_files() -> DiagnosticResult:
         return DiagnosticResult("open files", "not limited")
     if limit < MIN_OPEN_FILES:
         detail = (
-            f"a process may open {limit:,}, and needs several for each other rank and each image"
+            f"a process may open {limit:,} files, and needs several for each other rank and each "
+            "image"
         )
         return DiagnosticResult(
             "open files",

@@ -18,11 +18,12 @@ EVALUATE_HELP = "Measure the accuracy of the model of a finished run on labeled 
 
 Json = Annotated[bool, Parameter(help="Print the results as JSON.")]
 Model = Annotated[
-    str | None, Parameter(help="The run's package.module:callable, if any, to allow importing it.")
+    str | None,
+    Parameter(help="The run's model, if it is a package.module:callable. Allows importing it."),
 ]
 Device = Annotated[
     Literal["auto", "cpu", "cuda", "mps", "xpu"],
-    Parameter(help="`auto` uses a GPU if one is available."),
+    Parameter(help="Device to run the model on. `auto` uses a GPU if one is available."),
 ]
 
 
@@ -91,8 +92,8 @@ def evaluate(
 
     Args:
         run: The run folder.
-        data: A dataset as in lasgd train, of which val is used, or a folder with <class>/*.
-            Default: that of the run.
+        data: A dataset as in lasgd train, whose validation split is used, or a folder with
+            <class>/*. Default: the run's dataset.
         workers: Number of DataLoader worker processes.
     """
     from lasgd.common.devices import select_device

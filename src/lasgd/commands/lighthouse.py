@@ -16,8 +16,8 @@ from lasgd.launcher.processes.safe_output import print_line
 HELP = (
     "Run the rendezvous server of a multi-host run on a machine that does not train.\n\nStart it "
     "on a host that all others can reach. It prints an invitation, and exits when the run ends. "
-    "Training continues if it fails; repeat the command in the same folder, and the invitation "
-    "works again."
+    "Training continues if the server fails; repeat the command in the same folder, and the "
+    "invitation works again."
 )
 
 

@@ -1,4 +1,7 @@
-"""Resolves a run's settings from the command line, a preset and a resumed run."""
+"""Groups the training options in `--help`, and resolves the settings of a run.
+
+The settings come from the command line, a preset and a resumed run.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ from lasgd.recipe.settings import (
 )
 from lasgd.storage.run_folder.records import read_json
 
-# Assigns command-line options to the sections of `--help`.
+# The sections of `--help`
 
 
 COMMON = Group.create_ordered("Common options")
@@ -54,7 +57,7 @@ _FIELDS_BY_GROUP = (
 )
 
 FLATTEN = Parameter(name="*")
-"""Turns each field of a pydantic model into an option of its own."""
+"""An annotation that turns each field of a pydantic model or dataclass into a separate option."""
 
 _PRESET = (
     "Named set of defaults. `imagenet` is a ResNet-50 recipe (docs/how-to/image-classifier.md)."
@@ -72,6 +75,9 @@ def assign_help_groups(model: type[TrainSettings]) -> None:
         for name in model.model_fields.keys() & names.split():
             field = model.model_fields[name]
             field.metadata = [*field.metadata, Parameter(group=group)]
+
+
+# Resolving the settings
 
 
 SettingsT = TypeVar("SettingsT", bound=TrainSettings)
@@ -150,7 +156,7 @@ def _check_extension(stored: TrainSettings, requested: TrainSettings) -> None:
 def _override(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Merges two dicts of settings.
 
-    Any budget (samples, epochs or seconds) in `overrides` replaces that in `base`.
+    Any budget (samples, epochs or seconds) in `overrides` replaces the budget in `base`.
     """
     merged = dict(base)
     if any(name in overrides for name in BUDGETS):
@@ -177,7 +183,7 @@ def resolve_settings(
         # An option's default must not override the preset or the resumed run.
         values = cli_values.model_dump(exclude_unset=True)
     if preset is not None and stored is None:
-        # A preset derives some of its values from the user's, so those are validated first.
+        # A preset derives some of its values from the user's options, which are validated first.
         explicit = validate_settings(values, schema).model_dump(exclude_unset=True)
         environment = os.environ if "RANK" in os.environ else {}  # RANK is set by torchrun
         preset_values = resolve_preset(preset, explicit, environment, joins)

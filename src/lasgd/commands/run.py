@@ -44,7 +44,7 @@ HELP = (
 USAGE = "Usage: lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
 MIN_TIMEOUT_S = 5.0
 
-_DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "renew_invitation")
+_DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "wait", "renew_invitation")
 _INVITATION_OPTIONS = ("join", "renew_invitation", *vars(LighthouseOptions()))
 _FLAGS = ("-h", "-m", "--module", "--keep-backend", "--allow-differences", "--renew-invitation")
 _FLAGS += ("--elastic", "--verbose", "--help")
@@ -62,23 +62,25 @@ class RunOptions:
     module: Annotated[bool, Parameter(alias="-m")] = False
     """Run COMMAND as a module, like `python -m`."""
     join: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None
-    """Invitation or its file. `--join -- COMMAND` asks for it. Default: $LASGD_INVITATION."""
+    """Invitation, or a file that holds it. `--join -- COMMAND` prompts for the invitation. Default:
+    $LASGD_INVITATION."""
     ranks: Annotated[int | None, Parameter(alias=("--nproc-per-node", "--nproc_per_node"))] = None
     """Number of processes to start. Default: one per GPU, or 1."""
     max_restarts: int | None = None
-    """Restarts of all ranks (default: 0), or with --elastic of single lost ranks (default: 10)."""
+    """Maximum number of restarts of all ranks (default: 0), or of single lost ranks with --elastic
+    (default: 10)."""
     hosts: Annotated[str | None, _DDP] = None
-    """HOST,HOST on which SSH starts the command, in the same folder and environment."""
+    """Comma-separated hosts on which SSH starts the command, in the same folder and environment."""
     keep_backend: Annotated[bool, _DDP] = False
     """Keep NCCL or Gloo between machines too. That needs a trusted network with open ports."""
     allow_differences: Annotated[bool, _DDP] = False
-    """Start although the machines have different scripts or arguments."""
+    """Start even if the machines have different scripts or arguments."""
     timeout: Annotated[float, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = 60.0
-    """Seconds after which a silent machine is lost, as the first machine decides."""
+    """Seconds after which an unresponsive machine counts as lost. Set it on the first machine."""
     wait: Annotated[float, _DDP] = 900.0
     """Seconds to wait for the other machines at the start."""
     renew_invitation: Annotated[bool, _DDP] = False
-    """Make a new invitation on the first machine. Until then, the old one stays valid."""
+    """Make a new invitation on the first machine. Otherwise the old invitation stays valid."""
     elastic: Annotated[bool, _ELASTIC] = False
     """The script calls lasgd.attach. Machines may join and leave at any time."""
     within_node: Annotated[Literal["async", "sync"] | None, _ELASTIC] = None

@@ -16,7 +16,7 @@ from lasgd.storage.run_folder.lock import new_run_path, prepare_run_folder
 HELP = (
     "Simulate a training run on a cluster, in one process on this machine.\n\n--ranks, --network "
     "and --compute describe the cluster. The simulation trains the real model, and reports its "
-    "accuracy and the time that the cluster would need. All ranks share the --workers; "
+    "accuracy and the time that the cluster would need. --workers applies only to the evaluation; "
     "checkpoints, timeouts and --compile are ignored."
 )
 

@@ -96,7 +96,7 @@ def train(
     if resume is not None:
         is_multi_host = rendezvous is not None or local_ranks != torchrun_size
         _check_resumable(resume, extends, is_multi_host)
-    elif has_checkpoint(out):  # from which `attach` would resume, also on another host
+    elif has_checkpoint(out):  # `attach` would resume from it, also on another host
         check_unused(out)
 
     with contextlib.ExitStack() as stack:
@@ -132,7 +132,7 @@ def _check_resumable(folder: Path, extends: bool, is_multi_host: bool) -> None:
             f"--resume: the run in {folder} is finished. To train longer, add a larger total of "
             "--epochs, --samples or --seconds."
         )
-    # With several hosts, another one may send the checkpoint.
+    # With several hosts, another host may send the checkpoint.
     if not is_multi_host and not has_checkpoint(folder):
         raise ConfigurationError(
             f"--resume: {folder} holds no checkpoint to continue from. Start a new run."
@@ -140,7 +140,7 @@ def _check_resumable(folder: Path, extends: bool, is_multi_host: bool) -> None:
 
 
 def _parse_trackers(text: str) -> tuple[str, ...]:
-    """Returns the names in --trackers. Raises ConfigurationError if one cannot be used."""
+    """Returns the names in --trackers. Raises ConfigurationError for an unusable tracker."""
     names = tuple(name.strip() for name in text.split(",") if name.strip())
     if names:
         from lasgd.storage.recording.trackers import check_trackers
@@ -162,10 +162,10 @@ def _describe_run(settings: TrainSettings, out: Path) -> str:
 def _resolve_ranks(
     settings: TrainSettings, stored: TrainSettings | None, torchrun_size: int | None
 ) -> TrainSettings:
-    """Returns the settings with the final number of ranks. Under torchrun, that is its world size.
+    """Returns the settings with the final number of ranks.
 
-    Raises ConfigurationError if --ranks differs from it. The number stored by a resumed run is
-    overridden.
+    Under torchrun, its world size overrides the number that a resumed run has stored. Raises
+    ConfigurationError if --ranks differs from torchrun's world size.
     """
     stored_ranks = None if stored is None else stored.ranks
     ranks = torchrun_size or settings.world_size
@@ -185,7 +185,7 @@ def _read_torchrun_environment(environment: Mapping[str, str]) -> tuple[int | No
         rank = int(environment["RANK"])
         world_size = int(environment["WORLD_SIZE"])
     except ValueError:
-        # The check below reports these too.
+        # The check below reports values that are not integers too.
         rank = -1
         world_size = 0
     if not 0 <= rank < world_size:

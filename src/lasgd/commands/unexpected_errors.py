@@ -13,7 +13,7 @@ from lasgd.common.errors import LasgdError
 
 @contextlib.contextmanager
 def report_unexpected_errors(out: Path) -> Iterator[None]:
-    """Converts other exceptions in the block to LasgdError, saving the traceback in `out`/logs."""
+    """Converts an unexpected exception to LasgdError, and saves its traceback in `out`/logs."""
     try:
         yield
     except LasgdError:

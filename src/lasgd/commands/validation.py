@@ -1,4 +1,7 @@
-"""Validates the settings of a command before any process is started or any file is written."""
+"""Validates the settings of a command before any process is started or any file is written.
+
+It also resolves --nodes, which makes the ranks of a node one DDP replica.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +13,6 @@ from lasgd.common.extras import require_torch
 from lasgd.common.interrupts import raise_on_sigint
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.recipe.settings import SimulationSettings, TrainSettings, is_library_model
-
-# Resolves --nodes, which makes the ranks of a node one DDP replica.
 
 
 def resolve_nodes(settings: TrainSettings, torchrun_local_ranks: int | None) -> TrainSettings:
@@ -47,7 +48,7 @@ def collapse_nodes(settings: SimulationSettings) -> SimulationSettings:
 
 
 def reject_nodes(settings: TrainSettings) -> None:
-    """Raises ConfigurationError if the settings ask for nodes, for commands without them."""
+    """Raises ConfigurationError if --nodes is set. Commands that do not support nodes call it."""
     if settings.nodes is not None:
         raise ConfigurationError(
             "--nodes works only with lasgd train and lasgd simulate. Use one "
@@ -78,7 +79,7 @@ def check_settings(
     from lasgd.lab.simulator.recipe_run import make_algorithm
     from lasgd.recipe.training import averaging_config
 
-    averaging_config(settings)  # which checks its values
+    averaging_config(settings)  # creating the config checks its values
     _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
     if launcher == "torchrun" and settings.condition.needs_namespaces:
         raise ConfigurationError(

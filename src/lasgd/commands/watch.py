@@ -23,7 +23,7 @@ def watch(run: Path | None = None, /, *, json: bool = False) -> int:
     """Runs `lasgd watch` and returns its exit code.
 
     Args:
-        run: The run folder. Default: the newest one in runs/.
+        run: The run folder. Default: the newest folder in runs/.
         json: Print the current state once, as a JSON object.
     """
     folder = run or newest_run(Path("runs"))

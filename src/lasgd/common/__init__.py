@@ -1,4 +1,5 @@
 """What every layer uses: errors, validation of peer input, signals, devices and the version.
 
-These modules import nothing else of lasgd than `system`, and only `devices` imports torch.
+The only other package of lasgd that these modules import is `system`. Only `devices` and
+`torch_distributed` import torch when they are loaded.
 """

@@ -1,4 +1,4 @@
-"""What differs between the devices on which a model may be: CPU, CUDA, ROCm, Apple MPS and XPU.
+"""The differences between devices (CPU, CUDA, ROCm, Apple MPS and XPU) and between ranks' dtypes.
 
     type   hardware              streams   float64      threads that may use it
     cpu    any processor         no        yes          any
@@ -22,11 +22,9 @@ from torch import Tensor
 
 from lasgd.common.errors import ConfigurationError, unknown_name_error
 
-# The dtypes in which the same tensor of a model may differ between ranks.
-
-
 INTERCHANGEABLE_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-"""All of them are averaged in float32, and each rank rounds the result to its own."""
+"""The dtypes in which the same tensor of a model may differ between ranks. All of them are averaged
+in float32, and each rank rounds the result to its own dtype."""
 
 
 def common_dtype_name(dtype: torch.dtype) -> str:
@@ -84,7 +82,7 @@ def resolve_device_type(name: str) -> str:
 def select_device(name: str | torch.device = "auto") -> torch.device:
     """Returns the device on which this rank should train, and makes it the current one.
 
-    With several GPUs, each local rank of `lasgd run` or `torchrun` gets another one.
+    With several GPUs, each local rank of `lasgd run` or `torchrun` gets a different GPU.
 
     Args:
         name: "auto" chooses a GPU if there is one, and otherwise the CPU. The other values are
@@ -112,7 +110,7 @@ def visible_devices_variable() -> str | None:
     if device_type != "cuda":
         return None
     # ROCm obeys CUDA's variable unless its own is set. Both number the devices that
-    # ROCR_VISIBLE_DEVICES has left, so that one needs no change.
+    # ROCR_VISIBLE_DEVICES has left, so ROCR_VISIBLE_DEVICES needs no change.
     uses_cuda_name = (
         "CUDA_VISIBLE_DEVICES" in os.environ and "HIP_VISIBLE_DEVICES" not in os.environ
     )
@@ -146,8 +144,8 @@ def is_single_threaded(device: torch.device) -> bool:
 def can_average_on(device: torch.device) -> bool:
     """Returns whether a background thread can compute means on this GPU. Synchronizes.
 
-    That needs streams and float64. The means must also have the same bits as on other ranks, so the
-    GPU must not flush denormal numbers to zero.
+    Computing means needs streams and float64. The means must also have the same bits as on other
+    ranks, so the GPU must not flush denormal numbers to zero.
     """
     if not has_streams(device):
         return False
@@ -176,13 +174,14 @@ class DeviceMemory(NamedTuple):
     """The memory of a GPU as this process sees it."""
 
     capacity_bytes: int
-    """What the process could have, which excludes the memory of other processes."""
+    """The memory that the process could allocate in total, which excludes the memory of other
+    processes."""
     peak_reserved_bytes: int
-    """The most that its allocator has held, including cached blocks."""
+    """The most memory that the process's allocator has held, including cached blocks."""
 
 
 def read_memory(device: torch.device) -> DeviceMemory | None:
-    """Returns the memory of a GPU, or None for a CPU and if the driver does not tell."""
+    """Returns the memory of a GPU, or None for a CPU or if the driver does not report it."""
     if device.type == "mps":
         used_bytes = torch.mps.driver_allocated_memory()
         return DeviceMemory(torch.mps.recommended_max_memory(), used_bytes)
@@ -208,7 +207,7 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def host_buffer(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Returns an uninitialized flat CPU tensor, which is pinned if `device` has a use for that."""
+    """Returns an uninitialized flat CPU tensor, which is pinned if `device` has streams."""
     if has_streams(device):
         # WSL2 limits pinned memory. Copies to ordinary memory block, but are correct.
         with contextlib.suppress(RuntimeError):
@@ -243,7 +242,7 @@ def use_stream(device: torch.device, stream: Any) -> Any:
 
 
 def create_event(device: torch.device) -> Any:
-    """Returns a new event. One that has never been recorded counts as complete."""
+    """Returns a new event. An event that has never been recorded counts as complete."""
     if device.type == "cuda":
         # A waiting thread then sleeps instead of spinning, which `torch.Event` does not offer.
         return torch.cuda.Event(blocking=True)
@@ -257,7 +256,7 @@ def wait_event(event: Any) -> None:
 
 
 def wait_device(device: torch.device) -> None:
-    """Blocks until the operations that the calling thread has enqueued on any device are done."""
+    """Blocks until the operations that the calling thread has enqueued on `device` are done."""
     if has_streams(device):
         current_stream(device).synchronize()
     elif device.type == "mps":
@@ -277,7 +276,9 @@ class HostCopies:
         self._events: dict[Any, Any] = {}  # by stream
 
     def add(self, tensor: Tensor, out: Tensor | None = None) -> Tensor:
-        """Returns a copy of `tensor`, in `out` if given. It is valid only once `is_complete`.
+        """Returns a copy of `tensor`, in `out` if given.
+
+        The copy is valid only once `is_complete` is True.
 
         `tensor` may be overwritten at once by later operations on the current stream.
         """
@@ -307,7 +308,7 @@ class HostCopies:
 
 
 class HostCopy:
-    """One tensor on its way to the host, as in `HostCopies`."""
+    """Copies one tensor to the host, without waiting for its device if it has streams."""
 
     def __init__(self, tensor: Tensor):
         self._copies = HostCopies()

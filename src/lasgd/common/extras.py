@@ -1,4 +1,4 @@
-"""Checks the dependencies, and names what to install if one is missing or too old."""
+"""Checks the dependencies, and names what to install if a package is missing or too old."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ EXTRAS = {
 def require(extra: str, feature: str) -> None:
     """Raises ConfigurationError if a package of the pip `extra` that `feature` needs is missing.
 
-    The message has the command that installs it. Packages are located but not imported, so a broken
-    package raises its own error when it is imported later.
+    The message has the command that installs the extra. Packages are located but not imported, so a
+    broken package raises its own error when it is imported later.
     """
     for package in EXTRAS[extra]:
         if find_spec(package) is None:

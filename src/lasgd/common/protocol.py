@@ -19,17 +19,18 @@ from msgspec import Meta
 from lasgd.common.errors import ConfigurationError, MalformedMessageError, escape_controls
 
 PROTOCOL_VERSION = 22
-"""Processes work together only if this number is equal. tests/test_wire_format.py fails when it has
-to be raised."""
+"""The version of the wire format, which must be equal in all processes of a run.
+tests/test_wire_format.py fails when the version has to be raised."""
 
 # These limits keep a peer from exhausting the memory or the stack, or from overflowing a float.
 MAX_JSON_BYTES = 2**24
 MAX_JSON_DEPTH = 32
 MAX_INTEGER_BITS = 256
 MAX_TEXT_BYTES = 2000
-"""Longer free text, such as the reason for a failure, is cut off."""
+"""The size at which free text from a peer, such as the reason for a failure, is truncated."""
 MAX_PROBLEM_CHARACTERS = 200
-"""The description of a malformed message may quote it, so it is cut off too."""
+"""The length at which the description of a malformed message is truncated, since it may quote the
+message."""
 MAX_TEXT_LENGTH = 1000
 MAX_RANK = 2**31 - 1
 MAX_COUNT = 2**63 - 1
@@ -42,11 +43,11 @@ ADDRESS = re.compile(f"({_HOST_NAME}|{_IPV6_ADDRESS}):({_PORT})")
 """The form of a `HOST:PORT` that both ZeroMQ and Python's sockets accept."""
 
 Rank = Annotated[int, Meta(ge=0, le=MAX_RANK)]
-OptionalRank = Annotated[int, Meta(ge=-1, le=MAX_RANK)]  # -1 until one is assigned
+OptionalRank = Annotated[int, Meta(ge=-1, le=MAX_RANK)]  # -1 until a rank is assigned
 Count = Annotated[int, Meta(ge=0, le=MAX_COUNT)]
 PositiveCount = Annotated[int, Meta(ge=1, le=MAX_COUNT)]
 Seconds = Annotated[float, Meta(ge=0, le=MAX_SECONDS)]
-Amount = Annotated[float, Meta(ge=0, le=1e40)]  # finite, also after a multiplication by another one
+Amount = Annotated[float, Meta(ge=0, le=1e40)]  # the product of two amounts is still finite
 Label = Annotated[str, Meta(max_length=64)]  # a digest or an ID, which is only compared
 Text = Annotated[str, Meta(max_length=MAX_TEXT_LENGTH)]
 RandomId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
@@ -86,7 +87,7 @@ def decode_all(
 def decode_text(payload: bytes) -> str:
     """Returns the beginning of free text from a peer in a form that is safe to print.
 
-    It accepts any bytes.
+    `payload` may contain any bytes.
     """
     return escape_controls(payload[:MAX_TEXT_BYTES].decode(errors="replace"))
 
@@ -136,7 +137,7 @@ def check_protocol(version: int | str, subject: str) -> None:
 def _sanitized(value: Any, depth: int) -> Any:
     """Escapes the strings in parsed JSON.
 
-    Raises ValueError for what would overflow the stack or a float later.
+    Raises ValueError for a value that would overflow the stack or a float later.
     """
     if depth == 0:
         raise ValueError("it is nested too deeply")

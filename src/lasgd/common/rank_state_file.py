@@ -38,12 +38,12 @@ def is_run_over() -> bool:
 
 
 def pid_file(state_file: Path) -> Path:
-    """Returns the file that holds the ID of a rank's training process until that exits normally."""
+    """Returns the file that holds the ID of a rank's training process until it exits normally."""
     return state_file.with_suffix(".pid")
 
 
 def announce_process() -> None:
-    """Tells the launcher that this is the process of the rank's command that takes stop signals."""
+    """Tells the launcher to send the rank's stop signals to this process."""
     receive_signals()
     with contextlib.suppress(OSError):
         pid_file(Path(os.environ[STATE_FILE])).write_bytes(b"%d" % os.getpid())
@@ -53,7 +53,8 @@ def announce_process() -> None:
 def withdraw_process() -> None:
     """Undoes `announce_process`, and so shows that this process exits by itself.
 
-    Call it before `os._exit`, which skips the exit handlers. It does nothing in other processes.
+    Call it before `os._exit`, which skips the exit handlers. It does nothing in a process that has
+    not announced itself.
     """
     with contextlib.suppress(KeyError, OSError, ValueError):
         path = pid_file(Path(os.environ[STATE_FILE]))

@@ -1,8 +1,8 @@
 """What this build of PyTorch offers of `torch.distributed`.
 
-Some builds have none of it, such as ROCm's for Windows. There `torch.distributed` can be imported,
-but it has only `is_available`. Other modules may therefore use its names in annotations and in
-functions, but not while they are imported.
+Some builds lack distributed support, such as the ROCm build for Windows. There `torch.distributed`
+can be imported, but it has only `is_available`. Other modules may therefore use its names in
+annotations and in functions, but not while they are imported.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def gloo_build() -> str:
 
 
 def require_gloo(feature: str, remedy: str) -> None:
-    """Raises ConfigurationError if this build lacks what `feature` needs."""
+    """Raises ConfigurationError if this build of PyTorch lacks Gloo, which `feature` needs."""
     if not gloo_build():
         raise ConfigurationError(
             f"{feature} needs torch.distributed with Gloo, which this build of PyTorch "

@@ -33,7 +33,7 @@ def local_steps(count: int) -> Requests:
 def weighted_by_speed(
     sent: AllReduceInput, replica: Replica, run_state: SharedRunState
 ) -> AllReduceInput:
-    """Returns `sent` with this rank's weight, which is below 1 if it is slower than others."""
+    """Returns `sent` with this rank's weight, which is below 1 for a slower rank."""
     weight = run_state.speeds.weight(replica.counters.rank, sent.has_update)
     if weight == 1.0:
         return sent
@@ -47,12 +47,13 @@ def final_average(replica: Replica, run_state: SharedRunState) -> Requests:
 
     The result is only stored. `replica.final.apply()` then applies all fragments at once.
 
-    All ranks start it after the same round, and local steps that finish meanwhile are discarded. It
-    is skipped after an early stop or divergence, and a failure leaves the model as it is. A rank
-    that holds NaN or Inf receives the other ranks' mean; if all do, the run ends as diverged.
+    All ranks start the final average after the same round, and local steps that finish meanwhile
+    are discarded. It is skipped after divergence and after `EndReason.STOP`, and a failure leaves
+    the model as it is. A rank that holds NaN or Inf receives the other ranks' mean; if all ranks
+    do, the run ends as diverged.
 
-    If the link is too slow for that, the driver answers with the latest mean instead, once it has
-    verified that all ranks have the same.
+    If the link is too slow for a full-precision average, the driver answers with the latest mean
+    instead, once it has verified that this mean is equal on all ranks.
     """
     if not run_state.has_final_average:
         return
@@ -115,7 +116,7 @@ class WeightedMean:
         self._accumulate(message.values, scale * message.weight)
 
     def mean(self) -> AllReduceResult:
-        """Returns the weighted mean, without values if all weights were 0.
+        """Returns the weighted mean, whose `values` are None if all weights were 0.
 
         Nothing may be added afterwards.
         """

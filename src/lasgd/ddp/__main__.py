@@ -3,7 +3,7 @@
 usage: torchrun ... -m lasgd.ddp SCRIPT [ARGUMENTS]
        torchrun ... -m lasgd.ddp -m MODULE [ARGUMENTS]
 
-LASGD_DDP=exact or LASGD_DDP=averaging forces the choice that lasgd otherwise makes by measuring.
+LASGD_DDP=exact or LASGD_DDP=averaging forces that mode. Otherwise lasgd chooses by measuring.
 LASGD_DDP_TIMEOUT_S is the time after which a rank that does not respond ends the run (default 60).
 """
 
@@ -28,7 +28,7 @@ def main() -> None:
         os.environ.update(patching.bootstrap_variables(patching.__name__))
     try:
         _run(sys.argv[1:])
-        if registration := sys.modules.get("lasgd.ddp.wrapper"):
+        if registration := sys.modules.get("lasgd.ddp.registration"):
             registration.wait_ended()
         elif os.environ.get("RANK") == "0":
             report("nothing was averaged, because this process has not used DDP over all ranks")

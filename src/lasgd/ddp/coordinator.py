@@ -35,7 +35,7 @@ from lasgd.runtime.membership.broadcast import digest
 LEAD = 6
 """The number of passes by which a rank may be ahead of the slowest one."""
 END_WAIT_S = 2.0
-"""A rank that has ended waits for another one as long as that makes a pass this often."""
+"""A rank that has ended waits for a slower rank as long as that rank makes a pass this often."""
 
 UNLIKE_DATA = (
     "the ranks have unlike data: their gradients keep differing in the same direction. Shuffle "
@@ -46,32 +46,36 @@ BYPASSED = (
     "wrapper. Unless the program reduces its gradients itself, each rank trains its own model"
 )
 BYPASSED_STEPS = 3
-"""An optimizer may take fewer steps before the training, only to create its state."""
+"""The optimizer steps without a pass after which BYPASSED is printed. A program may take fewer
+steps before training, only to create the optimizer's state."""
 _EQUALIZED = "from the mean weights, with new optimizer state"
 _FORCED = 'the mode is "averaging"'
 _NEW_OPTIMIZER = "a new optimizer"
 
 
 class Coordinator:
-    """Owns the connections, the engine and the choice. Only the training thread calls it."""
+    """Chooses between exact DDP and averaging, and owns the connections and the engine.
+
+    Only the training thread calls it.
+    """
 
     def __init__(self, cluster: Cluster, timeout_s: float):
         self.cluster = cluster
         self.watches_passes = True
-        """False once the run is exact and has never been averaged, so that it costs nothing."""
+        """Whether passes are checked. False once a run that was never averaged stays exact."""
         self.has_scaler = False
         """Whether the program has a GradScaler on any rank."""
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s)
         self._summary = Summary()
-        self._reductions: list[Reduction] = []  # of the current training
+        self._reductions: list[Reduction] = []  # the wrappers of the current training
         self._measurement: Measurement | None = None
         self._engine: Engine | None = None
-        self._optimizers: list[Optimizer] = []  # that are or were averaged
+        self._optimizers: list[Optimizer] = []  # the optimizers that are or were averaged
         self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()
         self._has_new_optimizer = False
         self._said = ""
         self._warm_up = WarmUp()
-        # These global hooks enclose those of an engine, which change the learning rate too.
+        # These global hooks enclose an engine's hooks, which change the learning rate too.
         uncompiled: Any = torch.compiler.disable
         self._step_hooks = (
             register_optimizer_step_pre_hook(uncompiled(self._warm_up.before_step)),
@@ -81,7 +85,7 @@ class Coordinator:
     # Wrappers
 
     def wait_reached(self, event: Any, timeout_s: float | None = None) -> None:
-        """Waits until all nodes create a wrapper or end. Raises PeerError if one does not."""
+        """Waits until all nodes create a wrapper or end. Raises PeerError if a node does not."""
         self._lockstep.send(Status(event))
         try:
             self._lockstep.wait_compared(0, timeout_s)
@@ -117,13 +121,16 @@ class Coordinator:
     # Passes and steps
 
     def begin_forward(self, reduced_bytes: int) -> None:
-        """Counts a forward pass that records gradients, of which DDP would reduce so many bytes."""
+        """Counts a forward pass with gradients, of which DDP would reduce `reduced_bytes`."""
         self._summary.add_forward(reduced_bytes and self.cluster.cost.duration_s(reduced_bytes))
         if self._measurement:
             self._measurement.start_clock()
 
     def wait_pass(self, reduction: Reduction) -> None:
-        """Checks the ranks, and makes any switch. Collective, within LEAD. Raises PeerError."""
+        """Compares the ranks at a pass, and switches between exact DDP and averaging if needed.
+
+        Collective, but a rank may be up to LEAD passes ahead. Raises PeerError.
+        """
         if not self.watches_passes:
             return
         self._lockstep.send(self._status())
@@ -171,7 +178,8 @@ class Coordinator:
             self._use_exact(problem)
         elif len({status.steps for status in statuses.values()}) > 1:
             self._use_exact(
-                "some ranks have skipped an optimizer step. All-reduce the condition to average"
+                "some ranks have skipped an optimizer step. To average, all-reduce the condition "
+                "for skipping"
             )
         elif engine.comparison.has_unlike_data(statuses):
             if mode == "averaging":
@@ -209,8 +217,8 @@ class Coordinator:
     def _wait_settled(self, reduction: Reduction, reason: str) -> None:
         """Ends a measurement that has not chosen averaging."""
         self._use_exact(reason)
-        # Exact DDP would keep ranks apart that have resumed from their own replicas.
-        # A program that asks for exact DDP or has its own hook may want that.
+        # If the ranks have resumed from their own replicas, exact DDP would keep their weights
+        # different. A program that asks for exact DDP or has its own hook may want that.
         own = "" if reduction.find_obstacle() else "".join(map(digest, reduction.parameters))
         if len(set(self.cluster.wait_gathered("the replicas", own, str))) > 1:
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
@@ -262,7 +270,7 @@ class Coordinator:
             self._say(f"using exact DDP, because {reason}")
         self._stop_engine()
         self._measurement = None
-        # Ranks that were averaged may still act on what they have seen then.
+        # After averaging, the ranks may still decide differently, based on values from that time.
         self.watches_passes = self._summary.averaged_steps > 0
 
     def wait_equalized(self, reduction: Reduction) -> bool:
@@ -286,7 +294,7 @@ class Coordinator:
             report(message)
 
     def wait_closed(self) -> None:
-        """Ends the run, and prints its last line. Raises PeerError."""
+        """Ends the run, and prints its summary. Raises PeerError."""
         for hook in self._step_hooks:
             hook.remove()
         self.watches_passes = False

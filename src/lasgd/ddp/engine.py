@@ -1,4 +1,7 @@
-"""Runs the workers of `attach` for the wrappers of a DDP program: a fixed group, and no budget."""
+"""Averages the wrappers of a DDP program with the runtime of `attach`.
+
+Unlike a run of `attach`, the group of ranks is fixed, and there is no training budget.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +17,8 @@ from torch.optim import Optimizer
 from lasgd.algorithms import registry
 from lasgd.api.planning import wait_plan
 from lasgd.common.errors import ConfigurationError
+from lasgd.common.torch_distributed import count_default_collectives
+from lasgd.communication.network.sockets import parse_address
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.communication.transport.peers import Peers
@@ -22,7 +27,6 @@ from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.core.update_rule.outer_momentum import Rule, rule_of
-from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
@@ -34,23 +38,33 @@ from lasgd.runtime.optimizer.step_hooks import OptimizerHooks, check_optimizers
 from lasgd.runtime.run_plan import RunArguments, RunPlan
 from lasgd.runtime.workers import RankWorkers
 from lasgd.storage.run_files import RunFiles
+from lasgd.system.tcp import limit_sending_rate
 
 MAX_PASSES_PER_STEP = 256
-"""More passes than any usual accumulation suggest that the program updates its weights by hand."""
+"""With more passes per optimizer step, the program probably updates its weights by hand."""
 SGD_STEP_RATIO = 1.4
-"""With n nodes, SGD's outer momentum is at most 1 - SGD_STEP_RATIO / n. A local step is then that
-fraction of DDP's. More momentum would only delay the updates, which harms short runs.
-Source: K. Chen, Q. Huo, blockwise model-update filtering (ICASSP 2016), where it is 1 - 1 / n.
-Their rounds block. Ours arrive late, and with a ratio of 0.8 a fine-tuning could lose 3 points."""
+"""With n nodes, SGD's outer momentum is at most 1 - SGD_STEP_RATIO / n. A local step is then the
+fraction SGD_STEP_RATIO / n of DDP's step. More momentum would only delay the updates, which harms
+short runs.
+Source: K. Chen, Q. Huo, blockwise model-update filtering (ICASSP 2016), whose limit is 1 - 1 / n.
+Their rounds block, whereas lasgd's averages arrive late. With a ratio of 0.8, a fine-tuning run
+could lose 3 points."""
 IDLE_S = 10.0
 IDLE_STEPS = 4
-"""Rounds pause when there was no step for this long, and for the time of this many steps."""
+"""Rounds pause when there was no step for IDLE_S, and for the duration of this many steps."""
+
+MAX_DELAY = 0.04
+MIN_SHARE = 0.2
+MAX_SHARE = 0.85
+COLLECTIVE_BYTES = 500
+"""The bytes that a small collective sends per other rank, including the headers of its packets."""
 
 
 class Engine:
     """Averages the models of `reductions` in the background, at the steps of `optimizers`.
 
-    The optimizers never raise its failures, because all ranks must react at the same pass.
+    `optimizer.step` never raises a failure of the averaging, because all ranks must react at the
+    same pass. `check_pass` reports it instead.
     """
 
     def __init__(
@@ -122,7 +136,7 @@ class Engine:
             self._stepped.notify()
 
     def _wait_while_idle(self, kind: str, begin_s: float, end_s: float) -> None:
-        """Holds the communicator after a round while the program evaluates, or has finished."""
+        """Blocks the communicator after a round while the program evaluates, or has finished."""
         if kind == "round":
             idle_s = max(IDLE_S, IDLE_STEPS * self._context.counters.step_s)
             with self._stepped:
@@ -130,7 +144,7 @@ class Engine:
 
 
 def _combine(reductions: Sequence[Reduction]) -> nn.Module:
-    """Returns one module for the wrappers."""
+    """Returns one module that contains the models of all the wrappers."""
     model: Any = nn.ModuleList(reduction.module for reduction in reductions)
     local = []
     for index, reduction in enumerate(reductions):
@@ -160,7 +174,7 @@ def _wait_plan(
     vote = cluster.is_fast and has_one_build and allows_gloo
     uses_gloo = all(cluster.wait_gathered("the transport", vote, bool))
     connect = GlooTransport if uses_gloo else lambda peers, _: ZmqTransport(peers)
-    # A rank may pause for any time, as under DDP. The watchdog notices one that is lost.
+    # A rank may pause for any time, as under DDP. The watchdog detects a lost rank.
     config = AveragingConfig(transport=connect, lighthouse=None, start_timeout_s=MAX_TIMEOUT_S)
     role = Role(model)
     if len(cluster.nodes) < peers.world_size:
@@ -183,3 +197,34 @@ def _wait_plan(
         settings = {"outer_momentum": max_momentum, "boost": plan.algorithm.boost}
         plan = replace(plan, algorithm=registry.find("lasgd", settings))
     return replace(plan, warn=report, node_sizes={node[0]: len(node) for node in cluster.nodes})
+
+
+class LinkShare:
+    """Limits the rate of the rounds, so that the program's own collectives do not wait behind them.
+
+    Let those collectives take the fraction p of the time on an idle link. If the rounds use the
+    fraction s of the bandwidth, the collectives take about p / (1 - s). They are therefore delayed
+    by MAX_DELAY of the total time at s = MAX_DELAY / (MAX_DELAY + p).
+    """
+
+    def __init__(self, cluster: Cluster, peers: Peers):
+        self._cluster = cluster
+        self._peers = peers
+        self._begin_s = time.perf_counter()
+        self._earlier = count_default_collectives()
+
+    def update(self) -> None:
+        """Adapts the limit to the program's collectives so far. It takes a few milliseconds."""
+        if self._cluster.is_fast:
+            return
+        # In lasgd's backend, only the leaders use the network.
+        ranks = len(self._cluster.nodes) if self._cluster.relay else self._peers.world_size
+        # A ring all-reduce sends every byte almost twice.
+        bytes_per_s = self._cluster.cost.bytes_per_s * 2 * (1 - 1 / ranks)
+        n_bytes = (count_default_collectives() - self._earlier) * COLLECTIVE_BYTES * (ranks - 1)
+        program_share = max(0, n_bytes) / bytes_per_s / (time.perf_counter() - self._begin_s)
+        share = min(MAX_SHARE, max(MIN_SHARE, MAX_DELAY / (MAX_DELAY + program_share)))
+        addresses = [parse_address(contact.address) for contact in self._peers.contacts]
+        limit = share * bytes_per_s / (len(self._cluster.nodes) - 1)
+        limit_sending_rate(addresses, limit)
+        self._peers.messenger.max_relayed_bytes_per_s = limit

@@ -1,4 +1,4 @@
-"""What the ranks exchange through the program's own process group, in a wrapper's constructor."""
+"""Compares the ranks and measures their link, through the program's own process group."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ MIN_PROBE_BYTES = 2**12
 MAX_PROBE_BYTES = 2**24
 MIN_PROBE_S = 0.15
 PROBE_LATENCIES = 5
-"""An all-reduce measures the bandwidth if it takes this long, and this many times the latency."""
+"""To measure the bandwidth, an all-reduce must take MIN_PROBE_S, and this many latencies."""
 
 
 class AllReduceCost(NamedTuple):
-    """The duration of an empty all-reduce, and the bytes that a large one reduces per second."""
+    """The latency of a minimal all-reduce, and the throughput of a large all-reduce."""
 
     latency_s: float
     bytes_per_s: float
@@ -45,7 +45,7 @@ class Handshake:
     def wait_compared(self, mode: str, tensors: Sequence[Tensor]) -> None:
         """Raises ConfigurationError unless all ranks have the same lasgd, mode and model."""
         # PyTorch's class begins by gathering its number of parameters. This collective matches
-        # that one, so a rank without lasgd raises an error too, and does not hang.
+        # that all-gather, so a rank without lasgd raises an error too, and does not hang.
         counts = self._wait_all_gather(torch.tensor([-1]))
         for rank, count in enumerate(counts):
             if count >= 0:
@@ -66,7 +66,7 @@ class Handshake:
                 if row.get(name) != expected:
                     raise ConfigurationError(
                         f"the ranks disagree on the {name}: rank 0 has {expected}, and rank {rank} "
-                        f"has {row.get(name)}. Use the same on all ranks"
+                        f"has {row.get(name)}. Use the same {name} on all ranks"
                     )
 
     def wait_gathered(self, value: Any, schema: Any) -> list[Any]:

@@ -1,8 +1,8 @@
-"""Limits how far a rank may lead, and ends the run if ranks are lost or decide differently.
+"""Limits how far a rank may run ahead, and ends the run if ranks are lost or decide differently.
 
 The leader of each node sends a status to all ranks at every pass, at every new wrapper, and at the
 end of the program. All ranks compare the same statuses at the same pass, and so reach the same
-conclusions. A watchdog thread receives them, and acts if the training thread is blocked.
+conclusions. A watchdog thread receives the statuses, and acts if the training thread is blocked.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from lasgd.ddp.notices import report
 
 TICK_S = 0.25
 CONFIRM_S = 5.0
-"""A rank must look blocked or frozen for this long. This process may have been suspended too."""
+"""How long a rank must appear blocked or frozen before the run fails. The delay is needed because
+the observing process may have been suspended itself."""
 EXIT_S = 4 * KEEPALIVE_S
 """A connection that closes within this time of its last packet belongs to a process that has
-exited. That of a frozen process closes much later."""
+exited. The connection of a frozen process closes much later."""
 GRACE_S = 20.0
 """The time in which the training thread must raise a failure, before the process is ended."""
 
@@ -38,7 +39,7 @@ _ACTIONS = {"pass": "continues to train", "wrapper": "creates a new wrapper", "e
 
 
 class Status(NamedTuple):
-    """What a rank tells the others at one point of the program."""
+    """The message that a rank sends to the other ranks at one point of the program."""
 
     event: Literal["pass", "wrapper", "end", "failure"]
     problem: str = ""
@@ -46,13 +47,13 @@ class Status(NamedTuple):
     lr: float = 0.0
     """The sum of the learning rates of the averaged optimizers."""
     steps: Count = 0
-    """Their steps since averaging began."""
+    """The total steps of the averaged optimizers since averaging began."""
     signs: Sequence[Literal[-1, 0, 1]] = ()
-    """The latest result of a `GradientSampler`, if there is a new one."""
+    """The gradient signs from `GradientSampler.pop`, if it has new ones."""
     collectives: int = 0
-    """The collectives on the default process group since the previous status."""
+    """The number of collectives on the default process group since the previous status."""
     is_last: bool = False
-    """Whether all other nodes had reached this point before."""
+    """Whether all other nodes had reached this point before the sender."""
 
 
 class Lockstep:
@@ -66,8 +67,8 @@ class Lockstep:
         self._closed = threading.Event()
         self._changed = threading.Condition()  # guards everything below
         self._queues: dict[int, deque[Status]] = {rank: deque() for rank in leaders}
-        self._pending = 0  # the own statuses that have not been compared
-        self._passes = 0  # that have been compared
+        self._pending = 0  # the number of this rank's statuses that have not been compared
+        self._passes = 0  # the number of passes that have been compared
         self._collectives = count_default_collectives()
         self._exited: set[int] = set()
         self._ended: set[int] = set()
@@ -89,7 +90,7 @@ class Lockstep:
             self._pending += 1
 
     def wait_compared(self, lead: int, timeout_s: float | None = None) -> dict[int, Status]:
-        """Waits until this rank leads by at most `lead` statuses. Raises PeerError.
+        """Waits until this rank is ahead by at most `lead` statuses. Raises PeerError.
 
         Returns the leaders' statuses at the latest point that this call has compared, if any. With
         a `timeout_s`, it also returns when a rank has exited or takes that long for one status.
@@ -116,7 +117,7 @@ class Lockstep:
         return statuses
 
     def close(self) -> None:
-        """Disconnects. It reports a lost rank, which may be why the program has failed."""
+        """Disconnects, and reports any lost rank, which may be why the program has failed."""
         self._closed.set()
         self._peers.leave()
         self._thread.join(EXIT_S)
@@ -199,7 +200,7 @@ class Lockstep:
                 return (
                     f"after {self._passes + self._pending} backward passes, rank "
                     f"{self._peers.rank} waits in a collective that rank {rank} has not called, "
-                    f"which {_ACTIONS[status.event]}. {REMEDY}"
+                    f"while rank {rank} {_ACTIONS[status.event]}. {REMEDY}"
                 )
         return ""
 

@@ -26,13 +26,13 @@ from lasgd.runtime.membership.broadcast import wait_broadcast
 
 CONNECT_TIMEOUT_S = 10.0
 FAST_BYTES_PER_S = 250e6
-"""On a faster link, hashing and encrypting tensors would take longer than sending them."""
+"""Above this bandwidth, hashing and encrypting tensors would take longer than sending them."""
 
 
 class Cluster:
     """Connects all ranks without any setting beyond those of the program's process group.
 
-    Its collectives wait for as long as a rank takes. `Lockstep` aborts them if one is lost.
+    The collectives wait for as long as a rank takes. `Lockstep` aborts them if a rank is lost.
     """
 
     def __init__(self, handshake: Handshake):
@@ -41,7 +41,7 @@ class Cluster:
         self.cost = handshake.wait_cost()
         launch = Launch.from_environment()
         self.relay = launch.relay if launch else ""
-        """Its address, if all traffic between machines must take lasgd's own connections."""
+        """The relay's address if all traffic between machines uses lasgd's connections, else ""."""
         self.is_fast = self.cost.bytes_per_s > FAST_BYTES_PER_S and not self.relay
         proposed = handshake.wait_gathered(os.urandom(16).hex(), str)
         self._secret = Secret.from_environment() or Secret(proposed[0])
@@ -61,8 +61,8 @@ class Cluster:
         self.is_first_on_machine = machines[own_machine][0] == self.rank
         self.is_one_machine = len(machines) == 1
         self.nodes = list(machines.values())
-        """The ranks that stay exact among themselves. The first of each node is its leader."""
-        if self.is_one_machine:  # so that averaging can be tried on it
+        """The groups of ranks that all-reduce their gradients. A node's first rank leads it."""
+        if self.is_one_machine:  # so that averaging can be tried on a single machine
             self.nodes = [[rank] for rank in range(len(contacts))]
         self.leaders = [node[0] for node in self.nodes]
 
@@ -89,12 +89,12 @@ class Cluster:
         return self._group.wait_gather(name, value, MAX_TIMEOUT_S, schema=schema)
 
     def wait_broadcast(self, tensors: Sequence[Tensor], what: str) -> None:
-        """Gives `tensors` their values on rank 0. It sends only those that differ."""
+        """Broadcasts `tensors` from rank 0, and sends only the tensors that differ."""
         # Writes to `data` do not make autograd reject a backward pass that is in progress.
         wait_broadcast(self._group, [tensor.data for tensor in tensors], MAX_TIMEOUT_S, what=what)
 
     def wait_new_peers(self) -> Peers:
-        """Returns separate connections, whose traffic does not delay the messages of these."""
+        """Returns new connections to all ranks, whose traffic does not delay that of `peers`."""
         messenger = self._create_messenger()
         contacts = self.wait_gathered("contacts", messenger.contact, Contact)
         return Peers(messenger, contacts, "rounds", owns_messenger=True)
@@ -108,7 +108,7 @@ def _wait_address(handshake: Handshake) -> str:
     # A store in a file has no host, and the default route is used then.
     own = interfaces.local_address(getattr(store, "host", ""), interfaces.configured_interface())
     for other in handshake.wait_gathered(own, str):
-        # The machine of the store may know it under a loopback address.
+        # On the store's own machine, the store's host name may resolve to a loopback address.
         if interfaces.is_loopback(own) and not interfaces.is_loopback(other):
             return interfaces.local_address(other)
     return own

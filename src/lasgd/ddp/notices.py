@@ -1,4 +1,4 @@
-"""Prints the few lines with which lasgd explains itself to the user of a DDP program."""
+"""Prints lasgd's messages to the user of a DDP program."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Finds the optimizers of a program, which a DDP wrapper is never given."""
+"""Finds and checks the optimizers of a DDP program, and resets them when averaging ends.
+
+A DDP wrapper is never given the optimizers, so they are searched among all objects of the process.
+"""
 
 from __future__ import annotations
 
@@ -15,22 +18,21 @@ from torch.optim import Optimizer
 from lasgd.core.update_rule.outer_momentum import Rule, rule_of
 from lasgd.runtime.optimizer.step_hooks import clear_state, optimizer_parameters
 
-# Shortens the first steps of an optimizer whose state has been cleared during training.
-#
-# Without its moments, Adam moves every weight by the full learning rate, which damages a trained
-# model. Source: V. Lialin et al., "ReLoRA", arXiv 2307.05695 (2023), which restarts in the same
-# way.
-
-
 WARM_UP_STEPS = 10
 
 
 class WarmUp:
-    """Scales learning rates only within `step`, so schedulers and checkpoints do not see it."""
+    """Warms up the learning rate of an optimizer whose state has been cleared during training.
+
+    Without its moments, Adam moves every weight by the full learning rate, which damages a trained
+    model. The rates are scaled only within `step`, so schedulers and checkpoints are unaffected.
+
+    Source: V. Lialin et al., "ReLoRA", arXiv 2307.05695 (2023), which restarts in the same way.
+    """
 
     def __init__(self) -> None:
         self.steps = weakref.WeakKeyDictionary[Optimizer, int]()
-        """The steps of each optimizer since its state was cleared. Set it to 0 to begin."""
+        """The steps of each optimizer since its state was cleared. Setting 0 starts a warm-up."""
         self._rates: list[tuple[dict[str, Any], Any]] = []
 
     def before_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -67,7 +69,7 @@ def find_instances() -> tuple[set[Optimizer], bool]:
 
 
 def optimizers_of(parameters: Sequence[Tensor], candidates: Iterable[Optimizer]) -> list[Optimizer]:
-    """Returns those that update any of the `parameters`, in an order that is equal on all ranks."""
+    """Returns the `candidates` that update any of `parameters`, in the same order on all ranks."""
     indices = {parameter: index for index, parameter in enumerate(parameters)}
     found = {}
     for optimizer in candidates:
@@ -85,7 +87,7 @@ def find_unmeasured(optimizers: Iterable[Optimizer]) -> str:
 
 
 def find_mismatch(parameters: Sequence[Tensor], optimizers: Collection[Optimizer]) -> str:
-    """Returns "" if each trainable parameter has one optimizer, and otherwise the difference."""
+    """Describes how the optimizers fail to match the trainable `parameters`, or returns ""."""
     trainable = {parameter for parameter in parameters if parameter.requires_grad}
     optimized = [each for each in optimizer_parameters(optimizers) if each.requires_grad]
     if trainable - set(optimized):
@@ -98,7 +100,7 @@ def find_mismatch(parameters: Sequence[Tensor], optimizers: Collection[Optimizer
 
 
 def total_lr(optimizers: Iterable[Optimizer]) -> float:
-    """Returns the sum of the learning rates, except those that would synchronize a GPU."""
+    """Returns the sum of the learning rates, except GPU tensors, which would synchronize."""
     rates = [group.get("lr") for each in optimizers for group in each.param_groups]
     return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
 
@@ -108,7 +110,7 @@ def wait_equalized(
 ) -> None:
     """Gives `parameters` their mean over all ranks, and clears their optimizer state. Collective.
 
-    That state describes the gradients of one rank. Adam would take too short steps with it.
+    That state describes the gradients of one rank. With it, Adam's steps would be too short.
     """
     for parameter in parameters:
         # Writes to `data` do not make autograd reject the backward pass that is in progress.

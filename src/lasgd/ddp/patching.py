@@ -1,4 +1,7 @@
-"""Puts lasgd's class in the place of `torch.nn.parallel.DistributedDataParallel`."""
+"""Replaces `torch.nn.parallel.DistributedDataParallel` with lasgd's class.
+
+An import hook makes the replacement when the program imports PyTorch, also in child processes.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-# Calls a function when a module has been imported, without importing it.
-
 
 def after_import(name: str, callback: Callable[[Any], object]) -> None:
-    """Calls `callback` with the module `name` when that has been imported."""
+    """Calls `callback` with the module `name` once it is imported, without importing it."""
     if name in sys.modules:
         callback(sys.modules[name])
     else:
@@ -57,15 +58,15 @@ class _ImportWatcher:
 
 
 def bootstrap_variables(module: str) -> dict[str, str]:
-    """Returns the environment variables with which every new Python calls `module.install()`."""
+    """Returns the environment variables that make new Python processes call `module.install`."""
     folders = [str(Path(__file__).with_name("bootstrap")), os.environ.get("PYTHONPATH")]
     return {"LASGD_BOOTSTRAP": module, "PYTHONPATH": os.pathsep.join(filter(None, folders))}
 
 
 def install() -> None:
-    """Replaces the class once PyTorch has been imported.
+    """Replaces PyTorch's DistributedDataParallel once PyTorch has been imported.
 
-    Importing it here would precede the environment variables that a program sets for it.
+    PyTorch is not imported here, because the program may first set environment variables for it.
     """
     after_import("torch", _replace)
 

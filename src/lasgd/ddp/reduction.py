@@ -1,6 +1,7 @@
-"""What one wrapper does with its gradients: it reduces them over all ranks, or within its node.
+"""Reduces the gradients of one wrapper, either over all ranks or within its node.
 
-Until averaging begins, DDP has no communication hook, so its results are bit-identical.
+No communication hook is registered until averaging begins, so the results are bit-identical to
+those of plain DDP until then.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from torch.utils.hooks import RemovableHandle
 
 
 class Reduction:
-    """The hooks of one wrapper. It refers to the wrapper weakly, so that this can be freed."""
+    """The hooks of one wrapper. They refer to the wrapper weakly, so that it can be freed."""
 
     def __init__(self, wrapper: Any, mode: str, coordinator: Any):
         """Reports the passes of `wrapper` to a `Coordinator`."""
@@ -28,14 +29,14 @@ class Reduction:
         """The process group of this node while the coordinator averages this wrapper, else None."""
         self.module: nn.Module = wrapper.module
         self.parameters = [each for each in wrapper._module_parameters if each.requires_grad]
-        """Those whose gradients DDP reduces."""
+        """The parameters whose gradients DDP reduces."""
         self.gradient_bytes = sum(parameter.nbytes for parameter in self.parameters)
         self.shares_buffers = vars(wrapper).get("forward_sync_buffers")
-        if self.shares_buffers is None:  # its name before PyTorch 2.13
+        if self.shares_buffers is None:  # the attribute had another name before PyTorch 2.13
             self.shares_buffers = wrapper.broadcast_buffers
         self._wrapper = weakref.proxy(wrapper)
         self._world = wrapper.process_group
-        self._group = self._world  # of the current pass
+        self._group = self._world  # the process group of the current pass
         self._handles: list[RemovableHandle] = []
         self.expects_pass = False
         self._has_hook = False
@@ -84,7 +85,7 @@ class Reduction:
             self._handles.pop().remove()
 
     def _on_gradient(self, _: Tensor) -> None:
-        """Reports a pass at its first gradient, which DDP has not seen yet."""
+        """Reports a pass to the coordinator, before DDP sees the first gradient of that pass."""
         if not self.expects_pass:
             return
         self.expects_pass = False
@@ -108,7 +109,7 @@ class Reduction:
         return allreduce_hook(self._group, bucket)
 
     def _wait_overflow_shared(self, bucket: dist.GradBucket) -> None:
-        """Makes a GradScaler skip the step on all ranks if one overflows, as it does under DDP."""
+        """Makes a GradScaler skip the step on all ranks if any rank overflows, as under DDP."""
         self._bucket_sums.append(bucket.buffer().sum(dtype=torch.float32))
         if bucket.is_last():
             zero_or_nan = torch.stack(self._bucket_sums).sum() * 0

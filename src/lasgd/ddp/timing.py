@@ -12,9 +12,9 @@ from lasgd.ddp.notices import format_duration
 
 CHECK_PASSES = 8
 CHECK_S = 0.5
-"""The ranks compare after this many passes, or before their all-reduces would take this long."""
+"""The ranks vote on averaging every CHECK_PASSES passes, or once it would have saved this time."""
 MAX_PASSES = 24
-"""A run that is still exact after this many passes stays so. The first ones may be compiling."""
+"""A run that is still exact after this many passes stays exact. The first passes may compile."""
 MIN_SHARE = 1 / 3
 """Averaging is chosen if it saves this share of the time. DDP overlaps a shorter all-reduce with
 the backward pass."""
@@ -23,7 +23,7 @@ FIRST_PASS_FACTOR = 6
 most this many times as long."""
 ROUND_S = 0.005
 CPU_BYTES_PER_S = 500e6
-"""Averaging itself takes this long per step, and on a CPU it processes the model at this rate."""
+"""The rate at which averaging processes a model on a CPU, in addition to ROUND_S per step."""
 
 
 class Measurement:
@@ -31,7 +31,7 @@ class Measurement:
 
     def __init__(self, cost: AllReduceCost):
         self.passes = 0
-        self._begin_s = 0.0  # of the current window of passes
+        self._begin_s = 0.0  # the start of the current window of passes
         self._cost = cost
         self._saved_s = 0.0
 
@@ -47,7 +47,7 @@ class Measurement:
         return self._saved_s > CHECK_S or self.passes % CHECK_PASSES == 0
 
     def favors_averaging(self) -> bool:
-        """Returns this rank's verdict on the current window, and begins the next one."""
+        """Returns whether averaging would have saved enough in this window, and begins the next."""
         elapsed_s = time.perf_counter() - self._begin_s
         self._begin_s += elapsed_s
         saved_s, self._saved_s = self._saved_s, 0.0
@@ -57,7 +57,7 @@ class Measurement:
 
 
 class Summary:
-    """Collects the figures of the last line."""
+    """Collects the statistics for the summary that is printed at the end of the run."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -78,7 +78,7 @@ class Summary:
         self._last_arrivals.update(rank for rank, status in statuses.items() if status.is_last)
 
     def add_step(self, is_averaged: bool) -> None:
-        """Counts an optimizer step, unless another one has followed the same forward pass."""
+        """Counts an optimizer step, unless an earlier step has followed the same forward pass."""
         if self._pending_s:
             self.steps += 1
             self.averaged_steps += is_averaged
@@ -87,7 +87,7 @@ class Summary:
             self._end_s = time.perf_counter()
 
     def describe(self, nodes: list[list[int]]) -> str:
-        """Returns the last line. There must have been a step."""
+        """Returns the summary as one line. There must have been at least one step."""
         step = format_duration((self._end_s - self._begin_s) / self.steps)
         all_reduce = format_duration(self._all_reduce_s / self.steps)
         cost = f"all were exact, with an all-reduce of about {all_reduce}"

@@ -1,7 +1,8 @@
-"""Notices ranks that draw from different distributions, by comparing samples of their gradients.
+"""Detects ranks that draw from different distributions, by comparing samples of their gradients.
 
-With like data, the difference between a rank's gradient and the mean gradient is noise. With unlike
-data, it keeps its direction. Corrections would show that too, but not in sparse rounds.
+With identically distributed data, the difference between a rank's gradient and the mean gradient is
+noise. With unlike (non-IID) data, that difference keeps its direction. The corrections of the
+averaging rounds would show the same effect, but only in dense rounds.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ ELEMENTS = 256
 WINDOW_STEPS = 8
 EARLY_WINDOW_STEPS = 2
 EARLY_STEPS = 32
-"""The first windows are shorter, so that a strong difference is found before it does harm."""
+"""For this many steps, the windows are shorter, so that a strong difference is found early."""
 
 
 class GradientSampler:
@@ -49,21 +50,21 @@ class GradientSampler:
             self._total.zero_()
 
     def pop(self) -> list:
-        """Returns the signs of the sums of the oldest complete window, if there is one."""
+        """Removes the oldest complete window, and returns the signs of its sums, or else []."""
         if self._windows and self._windows[0].is_complete:
             return self._windows.popleft().wait().tolist()
         return []
 
 
 class GradientComparison:
-    """Receives the signs of all leaders. Its result is equal on all ranks."""
+    """Compares the gradient signs of all node leaders, with the same result on all ranks."""
 
     def __init__(self, leaders: Sequence[int]):
         self._windows = {rank: deque() for rank in leaders}
         self._test = PersistenceTest()
 
     def has_unlike_data(self, statuses: Mapping[int, Status]) -> bool:
-        """Adds the statuses of one pass, and returns the verdict."""
+        """Adds the statuses of one pass, and returns whether the distributions differ."""
         for rank, status in statuses.items():
             if len(status.signs) == ELEMENTS:
                 self._windows[rank].append(status.signs)

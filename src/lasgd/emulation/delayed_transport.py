@@ -42,7 +42,7 @@ class EmulatedLink:
 
     def all_to_all_s(self, n_bytes: int, header_bytes: int) -> float:
         """Returns the duration of an all-to-all or an all-gather."""
-        # Each is half of an all-reduce. The header is sent whole, so it is doubled before halving.
+        # Either takes half an all-reduce. The header is sent whole, so it is doubled first.
         return self.all_reduce_s(n_bytes, 2 * header_bytes) / 2
 
     def message_s(self, values: Tensor | None) -> float:
@@ -67,7 +67,7 @@ class DelayedTransport:
         clock: Callable[[], float] = time.perf_counter,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Takes ownership of `transport`.
+        """Wraps `transport` and takes ownership of it.
 
         Exchanges of small metadata are forwarded without delay.
         """
@@ -178,8 +178,8 @@ class DelayedAllReduceHandle:
 class DelayedDDPProcessGroup:
     """Wraps DDP's process group, so that its all-reduces take turns on the emulated link.
 
-    The emulated time of each starts when all ranks have joined it and the previous one has
-    finished.
+    The emulated time of an all-reduce starts when all ranks have joined it and the previous
+    all-reduce has finished.
     """
 
     def __init__(self, gradient_group: DDPProcessGroup, transport: DelayedTransport):
@@ -311,7 +311,7 @@ class DelayedP2PTransport:
             return replace(message, due_s=0.0)
         seconds = self._link.message_s(message.values)
         with self._receive_lock:
-            # The message crosses both links at the same time, so it has occupied this one since
+            # The message crosses both links at the same time, so it has occupied the downlink since
             # before `due_s`.
             self._down_free_s = max(message.due_s, self._down_free_s + seconds)
             return replace(message, due_s=self._down_free_s)

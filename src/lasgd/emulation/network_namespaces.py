@@ -95,7 +95,7 @@ def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 
 def _try_features(namespace: str, links: Sequence[Link]) -> None:
     """Creates `namespace` and uses each kernel feature and tool that `links` need in it.
 
-    Raises ConfigurationError if one is missing.
+    Raises ConfigurationError if a feature or tool is missing.
     """
     _ip(f"netns add {namespace}")
     _ip(f"-n {namespace} link add name bridge0 type bridge")
@@ -128,7 +128,9 @@ class ShapedNetwork:
     """The parent's IPv4 address on this network, within the `with` block."""
 
     def __init__(self, world_size: int, links: float | Sequence[Link]) -> None:
-        """`links` holds the link of each rank, or is the bandwidth of all in bytes/s.
+        """Describes the network, which is created when the `with` block is entered.
+
+        `links` holds the link of each rank, or is the bandwidth of all links in bytes/s.
 
         Raises ConfigurationError if `world_size` is not 1 to 64 or a link is missing or has no
         bandwidth.
@@ -217,7 +219,7 @@ class ShapedNetwork:
     def rank_address(self, rank: int) -> str:
         """Returns the rank's IPv4 address on the emulated network.
 
-        With NAT, that is its router's address.
+        With NAT, it returns the address of the rank's router.
         """
         return str(self._subnet[2 + self._check_rank(rank)])
 
@@ -273,7 +275,7 @@ class ShapedNetwork:
     def _connect_through_router(self, rank: int, link: Link) -> None:
         """Connects a rank to the hub through a router, which adds delay, loss, a buffer and NAT.
 
-        Such a link has standard frames and the system's congestion control.
+        The link uses the standard MTU and the system's congestion control.
         """
         hub = self.namespace("hub")
         host = self.namespace(f"r{rank}")
@@ -328,7 +330,7 @@ class ShapedNetwork:
     def _start_wirefilter(
         self, router: str, port: str, delay_s: float, loss_percent: float
     ) -> None:
-        """Joins the new TAP devices `wan0` and `port` in `router`.
+        """Starts a wirefilter process between the new TAP devices `wan0` and `port` in `router`.
 
         The process exits when its standard input closes.
         """
@@ -339,7 +341,7 @@ class ShapedNetwork:
             # user's default switch.
             Path(home, ".vdeplug").mkdir()
             Path(home, ".vdeplug", "default").write_text("tap://wan0\n")
-            # It has its own session, so that the links outlast a Ctrl-C while the ranks shut down.
+            # wirefilter has its own session, so that links outlast Ctrl-C while ranks shut down.
             wire = subprocess.Popen(
                 command,
                 env={"HOME": home},
@@ -558,8 +560,8 @@ def _use_reno(namespace: str) -> None:
     """Selects TCP Reno congestion control in a network namespace, if the system allows it.
 
     BBR, the default on some systems, sends at the bandwidth that it has measured. It underestimates
-    that in a ring, where every link waits for another: all-reduces took longer with BBR, and their
-    durations varied.
+    the bandwidth in a ring, where every link waits for another link: all-reduces took longer with
+    BBR, and their durations varied.
     """
     with contextlib.suppress(ConfigurationError):
         _set_sysctl(namespace, "tcp_congestion_control", "reno")
@@ -568,7 +570,7 @@ def _use_reno(namespace: str) -> None:
 @contextlib.contextmanager
 def _machine_lock() -> Iterator[None]:
     """Holds a file lock, so that one process at a time allocates namespace names and subnets."""
-    # This needs no timeout, because each command of the lock's holder has one.
+    # The lock needs no timeout, because each command that its holder runs has a timeout.
     with filelock.FileLock(_LOCK):
         yield
 

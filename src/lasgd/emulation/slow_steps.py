@@ -1,8 +1,7 @@
-"""Pads local steps with sleep, so that a few cores can emulate many machines, including slow ones.
+"""Applies `--condition` within a real rank, so that a few cores can emulate many slow machines.
 
-The training thread calls `begin()` before the forward pass and `wait_step_end()` after the backward
-pass. If gradients are all-reduced during the backward pass, it also calls `wait_gradient_ready()`
-for each bucket.
+`SlowStepEmulator` pads local steps with sleep, and `RankEmulator` connects it to a script that has
+called `attach`. `with_delays` slows down the rank's transport.
 """
 
 from __future__ import annotations
@@ -27,6 +26,10 @@ from lasgd.runtime.averaging import Averaging
 
 class SlowStepEmulator:
     """Sleeps on the training thread, so that steps take as long as a `ClusterSpec` specifies.
+
+    The training thread calls `begin()` before the forward pass and `wait_step_end()` after the
+    backward pass. If gradients are all-reduced during the backward pass, it also calls
+    `wait_gradient_ready()` for each bucket.
 
     With `step=`, the target duration is step_s times the step's slowdown factor. Without it, the
     target is the compute time times that factor. Stalls are added at the start of the step. A step
@@ -59,11 +62,13 @@ class SlowStepEmulator:
         clock: Callable[[], float] = time.perf_counter,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
-        """Raises ConfigurationError if a straggler in `spec` is not one of `world_size` ranks.
+        """Creates the emulator of one rank.
 
         `local_step` is the index of the next step, so that a resumed run continues the same
         sequence of stalls. `waited_s` returns the total time for which forward and backward passes
         have waited for the network.
+
+        Raises ConfigurationError if a straggler in `spec` is not one of `world_size` ranks.
         """
         self.steps = 0
         self.overruns = 0
@@ -81,7 +86,7 @@ class SlowStepEmulator:
         self._waited_before_s = 0.0  # `waited_s()` when the step began
         self._slept_s = 0.0  # within the step
         self._stalled_s = 0.0
-        self._recent_s: deque[float] = deque(maxlen=RECENT_STEPS)  # their compute times
+        self._recent_s: deque[float] = deque(maxlen=RECENT_STEPS)  # recent compute times
 
     def begin(self) -> None:
         """Starts timing a local step.
@@ -104,7 +109,7 @@ class SlowStepEmulator:
         self._sleep_to(self._start_s, max(computed_s, self._stretched_s(computed_s)))
 
     def _stretched_s(self, computed_s: float) -> float:
-        """Returns how long the emulated machine needs for what took `computed_s` here."""
+        """Returns how long the emulated machine needs for work that really took `computed_s`."""
         if self._spec.step_s is None:
             return computed_s * self._factor
         if not self._recent_s:
@@ -123,7 +128,7 @@ class SlowStepEmulator:
         """Sleeps until the current step has lasted `length_s` plus its stall and network waits."""
         # The end is counted from the step's own beginning, so that waking up late lengthens one
         # step and not the next. On Linux, time.sleep wakes up 0.1 ms late if a core is free
-        # (median; 0.2 ms at the 90th percentile), and milliseconds late if none is. Busy waiting
+        # (median; 0.2 ms at the 90th percentile), and milliseconds late otherwise. Busy waiting
         # would take a core from the other ranks.
         deadline_s = start_s + self._network_s() + self._stalled_s + length_s
         sleep_start_s = self._clock()
@@ -160,9 +165,6 @@ class SlowStepEmulator:
         self._start_s = None
 
 
-# Applies `--condition` within a real rank, whose script has called `attach`.
-
-
 def with_delays(config: AveragingConfig, condition: ClusterSpec, ranks: int) -> AveragingConfig:
     """Returns a `config` whose transport emulates the link of `condition` in user space."""
     assert condition.link is not None
@@ -177,7 +179,7 @@ class RankEmulator:
     def __init__(self, averaging: Averaging, condition: ClusterSpec, world_size: int, seed: int):
         runtime = averaging.runtime
         self._device = next(averaging.model.parameters()).device
-        # A restarted rank has a new number, but emulates the same machine as the one it replaces.
+        # A restarted rank has a new number, but emulates the same machine as the rank it replaces.
         machine = averaging.rank
         if SUPERVISOR_PID_VARIABLE in os.environ:
             machine = int(os.environ["LOCAL_RANK"])
@@ -212,6 +214,6 @@ class RankEmulator:
         self._padding.wait_gradient_ready()
 
     def _wait_device(self) -> None:
-        # Padding measures time on the host. Without it, nothing needs to synchronize.
+        # Padding measures time on the host. Without padding, nothing needs to synchronize.
         if not self._padding.is_idle:
             devices.wait_device(self._device)

@@ -1,5 +1,5 @@
 """Tools for studying algorithms.
 
-`simulator` runs the algorithms in virtual time, and `compare` sets several of them against each
-other on real ranks.
+`simulator` runs the algorithms in virtual time, and `compare` benchmarks several algorithms on real
+ranks.
 """

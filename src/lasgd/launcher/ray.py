@@ -48,8 +48,8 @@ class LasgdTrainer(TorchTrainer):
     """A `TorchTrainer` that replaces a failed worker while the others keep training.
 
     The training function must call `lasgd.attach`. There is no torch process group, and
-    `ray.train.report` raises a ConfigurationError. The arguments are those of `TorchTrainer`, which
-    has further ones that are not supported.
+    `ray.train.report` raises a ConfigurationError. The arguments mean the same as in
+    `TorchTrainer`, whose other arguments are not supported.
     """
 
     def __init__(
@@ -102,8 +102,8 @@ class _LighthouseBackend(Backend):
     def on_start(self, worker_group: Any, backend_config: Any) -> None:
         """Prepares the environment of new workers.
 
-        Ray calls it with all workers when it starts or restarts the run, and with a single one for
-        a replacement.
+        Ray calls it with all workers when it starts or restarts the run, and with a single worker
+        for a replacement.
         """
         world_size = worker_group.execute(_world_size)[0]
         is_replacement = len(worker_group) < world_size

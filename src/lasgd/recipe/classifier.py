@@ -34,7 +34,7 @@ class ClassifierRecord(BaseModel, extra="forbid"):
 
 
 def save_classifier(out: Path, settings: TrainSettings, data: ImageSplits) -> None:
-    """Writes classifier.json, and the files with which a model's own library loads `out`.
+    """Writes classifier.json, and the files that Transformers or timm needs to load `out`.
 
     Raises LasgdError.
     """
@@ -57,7 +57,7 @@ def load_classifier(
 ) -> tuple[nn.Module, Preprocessing]:
     """Returns the model that `lasgd train` saved in a run folder, and its transform.
 
-    It needs no network. For example:
+    Loading needs no network. For example:
 
         model, transform = lasgd.load_classifier("runs/pets")
         logits = model(transform(Image.open("cat.jpg"))[None])
@@ -67,9 +67,9 @@ def load_classifier(
     The transform converts a PIL image of any mode and size into a tensor (C, H, W).
 
     Args:
-        run: The run folder. It cannot make this function execute code.
-        model: The import path `package.module:callable`, if the run was trained with one. It is
-            imported and called.
+        run: The run folder. Its files cannot make this function execute code.
+        model: The import path `package.module:callable`, if the run's model was given that way.
+            The callable is imported and called.
 
     Raises:
         ConfigurationError: If the folder has no complete model, or if it needs a `model` that was
@@ -132,7 +132,7 @@ def _build_untrained(folder: Path, record: ClassifierRecord) -> nn.Module:
 def load_weights(module: nn.Module, path: Path) -> None:
     """Loads the state dict in a safetensors file into `module`."""
     # A safetensors file holds only tensors, so any extra state keeps its initial value.
-    state = module.state_dict()  # which also has the versions that some layers need for loading
+    state = module.state_dict()  # includes the version metadata that some layers need for loading
     tensor_keys = [key for key, value in state.items() if isinstance(value, Tensor)]
     for key in tensor_keys:  # so that a tensor that the file lacks is an error
         del state[key]

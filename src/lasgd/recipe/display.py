@@ -1,4 +1,4 @@
-"""The terminal output about a run: its live progress and its summary, from the run folder."""
+"""Prints the live progress and the final summary of a run, which it reads from the run folder."""
 
 from __future__ import annotations
 
@@ -148,12 +148,12 @@ def format_number(value: float | None, style: str) -> str:
     return f"{value:{style}}"
 
 
-# The summary that is printed at the end of a run.
+# The summary at the end of a run
 
 
 OVERRUN_LIMIT = 0.02
-"""Throughput is unreliable if more than this fraction of local steps exceeds the emulated step
-time."""
+"""The fraction of local steps that may exceed the emulated step time before the measured throughput
+counts as unreliable."""
 
 MAX_WARNINGS = 8
 

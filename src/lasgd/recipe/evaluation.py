@@ -1,4 +1,4 @@
-"""Measures the accuracy of a run's final model, and of the snapshots that were saved meanwhile."""
+"""Measures the accuracy of a run's final model, and of the snapshots saved during training."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ def save_snapshot(
 ) -> None:
     """Saves a state dict for point `number` of the learning curve.
 
-    If several ranks do so, the mean of their weights is evaluated. `point` has further fields for
-    the line in metrics.jsonl.
+    If several ranks save the same point, the mean of their weights is evaluated. `point` has
+    further fields for the line in metrics.jsonl.
     """
     folder = out / SNAPSHOTS
     name = f"{samples:015d}-{number}-{rank}"  # with leading zeros, the names sort by their samples
@@ -88,7 +88,7 @@ def save_snapshot(
 
 
 def remove_snapshots(out: Path, after_samples: int = -1) -> None:
-    """Deletes the snapshots with more than `after_samples`, and their folder if it is empty."""
+    """Deletes the snapshots taken after `after_samples` samples, and their folder if empty."""
     for path in (out / SNAPSHOTS).glob("[0-9]*"):
         if int(path.name.partition("-")[0]) > after_samples:
             path.unlink(missing_ok=True)
@@ -101,11 +101,11 @@ def evaluate_run(
 ) -> None:
     """Adds the accuracy of `model` to run.json, and the learning curve to metrics.jsonl.
 
-    `model` holds the final weights, which the snapshots then overwrite. `final_point` has the times
-    for its line in metrics.jsonl. Raises LasgdError.
+    `model` must hold the final weights, and is then overwritten with each snapshot. `final_point`
+    has further fields for the final model's line in metrics.jsonl. Raises LasgdError.
     """
     torch.set_num_threads(usable_cores())  # the other ranks have finished
-    # The final model is first, so that an interruption loses only the learning curve.
+    # The final model is evaluated first, so that an interruption loses only the learning curve.
     final, unreadable = evaluate(model, data, workers)
     skipped = SkippedImages(out)
     skipped.add(unreadable)
@@ -126,7 +126,7 @@ def evaluate_run(
 
 
 def _load_mean(model: nn.Module, paths: Sequence[Path]) -> None:
-    """Loads the mean of several saved replicas. Integer buffers are those of the first."""
+    """Loads the mean of several saved replicas. Integer buffers come from the first replica."""
     mean = model.state_dict()  # the files lack any extra state, and the versions of the layers
     mean.update(safetensors.torch.load(paths[0].read_bytes()))
     for count, path in enumerate(paths[1:], start=2):

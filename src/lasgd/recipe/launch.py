@@ -56,7 +56,7 @@ def launch(
     """Runs one process per local rank until all have exited, and prints the results.
 
     Returns the exit code: 0, or 130 after Ctrl-C. `join` is the invitation to a multi-host run, or
-    the options for hosting one. Writes settings.json and logs/ to the run folder `out`, and
+    the options for hosting such a run. Writes settings.json and logs/ to the run folder `out`, and
     completes its run.json. Raises a LasgdError for the first rank that failed.
     """
     (out / "logs").mkdir(parents=True, exist_ok=True)
@@ -83,7 +83,7 @@ def launch(
         )
         with ranks.supervisor as supervisor, display:
             outcome = supervisor.wait_ended(callbacks=[display.poll])
-        # Say this at once, because the full report waits until the other machines are done.
+        # Print the cause at once, because the full report waits until the other machines are done.
         if outcome.cause and isinstance(lighthouse, Lighthouse):
             print_line(f"rank {outcome.cause.rank} {outcome.cause.description}")
         result = _machine_result(ranks, outcome)
@@ -101,7 +101,7 @@ def launch(
         raise error or LasgdError(run_failure)
     print_summary(out)
 
-    # This is raised last and is not in run.json, because the other ranks have continued.
+    # This failure is raised last and is not in run.json, because the other ranks have continued.
     failure = ranks.script_failure
     if failure is not None:
         raise LasgdError(f"{describe_script_failure(failure)}\nSee {log_path(out, failure.rank)}")
@@ -115,7 +115,7 @@ def launch(
 def complete_record(
     out: Path, settings: TrainSettings, emulation: LinkEmulation, error: Exception | None = None
 ) -> None:
-    """Adds the command's settings and the root cause of a failure to run.json, or creates it."""
+    """Adds the command's settings and the root cause of a failure to a new or existing run.json."""
     values = settings.model_dump(mode="json")
     if (out / "run.json").exists():
         record = read_run(out)
@@ -166,7 +166,7 @@ def _open_rendezvous(
 def _machine_result(ranks: RankLauncher, outcome: SupervisorResult) -> MachineResult:
     """Returns this machine's result. It names no leader, because every machine writes the model."""
     result = ranks.wait_judged(outcome)
-    # If the rank that was writing the results was lost, the next one has taken over.
+    # If the rank that was writing the results was lost, the next rank has taken over.
     if outcome.cause is None and result.leader is not None:
         return MachineResult("finished", 0)
     if result.state == "lost":
@@ -262,7 +262,7 @@ def _log_traceback(status: RankExit, out: Path) -> None:
 
 
 def _rank_error(status: RankExit, out: Path) -> LasgdError:
-    """Returns the exception to raise for a failed rank. One of lasgd's keeps its type."""
+    """Returns the exception to raise for a failed rank. A LasgdError keeps its subclass."""
     error_type = LasgdError
     message = f"rank {status.rank} {status.description}"
     if status.error is not None and status.is_lasgd_error:

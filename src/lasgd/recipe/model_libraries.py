@@ -23,7 +23,7 @@ from lasgd.common.errors import ConfigurationError, format_error, unknown_name_e
 from lasgd.recipe.data.preprocessing import Preprocessing
 
 PreprocessingPair = tuple[Preprocessing, Callable[[Image.Image], Tensor]]
-"""A model's preprocessing, and the library's own transform that it must equal."""
+"""A model's preprocessing, and the library's own transform, which must give the same result."""
 
 CONVNEXT_UNCROPPED_SIZE = 384  # from this input size on, ConvNeXt's processor does not crop
 MAX_ERROR_LENGTH = 400  # characters of a library's error message that are quoted
@@ -45,7 +45,7 @@ class TransformersModel:
                 raise ConfigurationError(
                     f"model {source!r} is not supported: it contains a model of the type {name!r}, "
                     "whose configuration could name further files to load or download. Pass a "
-                    "model of timm as timm:NAME."
+                    "timm model as timm:NAME."
                 )
 
     def _configure(self, classes: Sequence[str]) -> Any:
@@ -154,7 +154,7 @@ def _check_backbone_loaded(model: Any, report: dict[str, Any]) -> None:
 
 
 def _model_types(config: dict[str, Any]) -> Iterator[str]:
-    """Yields the model types of a Transformers configuration and of those nested in it."""
+    """Yields the model types of a Transformers configuration and of its nested configurations."""
     for key, value in config.items():
         if isinstance(value, dict):
             yield from _model_types(value)
@@ -229,7 +229,7 @@ class TorchvisionModel:
     def __init__(self, name: str):
         self._library = importlib.import_module("torchvision.models")
         self._name = name
-        # These two return auxiliary outputs in training.
+        # These two models return auxiliary outputs in training.
         known = set(self._library.list_models(self._library)) - {"googlenet", "inception_v3"}
         if name not in known:
             raise unknown_name_error("torchvision model", name, known)
@@ -239,7 +239,7 @@ class TorchvisionModel:
         model = self._library.get_model(self._name, num_classes=num_classes)
         if pretrained:
             name, head = _find_head(model, num_classes)
-            # The pretrained model has ImageNet's classes, so all but its head is copied.
+            # The pretrained model has ImageNet's classes, so everything except its head is copied.
             source = self._library.get_model(self._name, weights="DEFAULT", progress=False)
             model.load_state_dict(source.state_dict() | head.state_dict(prefix=f"{name}."))
         return model
@@ -295,8 +295,8 @@ def read_folder(folder: Path) -> LibraryModel:
 def _read_config(path: Path) -> dict[str, Any]:
     """Reads a config.json without the entries that name code, such as downloadable kernels.
 
-    Transformers turns every key into an attribute, which may be private or alias another one. So
-    values that could name a repository are dropped too, whatever their key.
+    Transformers turns every key into an attribute, which may be private or an alias of another
+    attribute. So values that could name a repository are dropped too, whatever their key.
     """
     try:
         return json.loads(path.read_bytes(), object_pairs_hook=_drop_code_entries)
@@ -367,7 +367,7 @@ def _find_head(model: nn.Module, num_classes: int) -> tuple[str, nn.Linear | nn.
 def _http_status(error: BaseException | None) -> int | None:
     """Returns the status of the HTTP response that caused `error`.
 
-    The Hub's client reports some as a lost network.
+    The Hugging Face Hub's client reports some HTTP errors as a lost network connection.
     """
     while error is not None:
         response = getattr(error, "response", None)
@@ -380,13 +380,13 @@ def _http_status(error: BaseException | None) -> int | None:
 
 @contextmanager
 def loading_errors(name: str) -> Iterator[None]:
-    """Converts any error in the block into a ConfigurationError with the model and a remedy."""
+    """Converts any error in the block to a ConfigurationError with the model name and a remedy."""
     try:
         yield
     except ConfigurationError:
         raise
     except Exception as error:
-        # The libraries raise their own errors and those of their HTTP clients.
+        # The libraries raise their own errors and their HTTP clients' errors.
         problem = format_error(error)[:MAX_ERROR_LENGTH].rstrip(".")
         status = _http_status(error)
         remedy = ""

@@ -1,7 +1,7 @@
-"""The built-in image classifiers (four ResNets and a CNN), and models given by import path.
+"""The built-in image classifiers (three ResNets and a CNN), and models given by import path.
 
-Built-in models map images (B, C, H, W) of 8x8 to 224x224 pixels to logits (B, num_classes). None is
-pretrained.
+Built-in models map images (B, C, H, W) of 8x8 to 224x224 pixels to logits (B, num_classes). They
+have no pretrained weights.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def build_model(
 ) -> nn.Module:
     """Returns a new model, initialized from torch's global generator unless it is `pretrained`.
 
-    `name` is a key of `BUILT_IN`, a model of model_libraries.py, or an import path
+    `name` is a key of `BUILT_IN`, a library model (model_libraries.py), or an import path
     `package.module:callable`, which receives only `num_classes`. Raises ConfigurationError if the
     model is unknown or cannot be constructed.
     """
@@ -305,7 +305,7 @@ BUILT_IN: dict[str, Callable[[int, int, Norm], nn.Module]] = {
 
 def _build_imported_model(name: str, num_classes: int) -> nn.Module:
     if os.getcwd() not in sys.path:
-        # It comes last, so that a stray file such as numpy.py cannot shadow an installed package.
+        # The folder comes last, so that a file such as numpy.py cannot shadow an installed package.
         sys.path.append(os.getcwd())
     try:
         model = pkgutil.resolve_name(name)(num_classes=num_classes)

@@ -77,7 +77,8 @@ def run_rank(
         config=config,
     )
 
-    # `lasgd train` passes every stop signal on as SIGINT, except to ranks that can leave alone.
+    # `lasgd train` forwards every stop signal as SIGINT, except to ranks that can leave the run
+    # without ending it.
     stop_signals = [signal.SIGINT] if SUPERVISOR_PID_VARIABLE in os.environ else STOP_SIGNALS
     with graceful_stop(averaging.stop, stop_signals), averaging:
         _check_resumed(averaging, identity, resumes)
@@ -162,7 +163,10 @@ def _save_snapshot(
 
 
 def _wrap_in_node(model: nn.Module, settings: TrainSettings) -> nn.Module:
-    """With --nodes, returns `model` in DistributedDataParallel over its node. Collective."""
+    """Returns `model`, wrapped in DistributedDataParallel over its node if --nodes is set.
+
+    All ranks must call this function.
+    """
     if settings.nodes is None:
         return model
     device = next(model.parameters()).device
@@ -174,11 +178,11 @@ def _wrap_in_node(model: nn.Module, settings: TrainSettings) -> nn.Module:
 
 
 def _check_resumed(averaging: lasgd.Averaging, identity: dict[str, Any], resumes: bool) -> None:
-    """Raises ConfigurationError if the run has not resumed from a checkpoint of its own."""
+    """Raises ConfigurationError if --resume found no checkpoint, or a checkpoint of another run."""
     if resumes and not averaging.progress:
         raise lasgd.ConfigurationError("--resume: no host has a checkpoint. Start a new run")
     saved = dict(identity)
-    averaging.register_state(identity=saved)  # which a checkpoint overwrites
+    averaging.register_state(identity=saved)  # a loaded checkpoint overwrites `saved`
     for name, value in identity.items():
         if saved.get(name) != value:
             raise lasgd.ConfigurationError(

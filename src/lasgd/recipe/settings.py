@@ -1,4 +1,4 @@
-"""The settings of a training run, shared by the command line and all ranks."""
+"""The settings of a training run, shared by the command line and all ranks, and their presets."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ Timeout = Annotated[float, Field(ge=0.001, le=30 * 86400)]
 
 DEFAULT_RANKS = 4
 PRETRAINED_LR = 0.01
-# The default budgets of the built-in dataset and of all others.
+# The default training budgets for the built-in dataset and for all other datasets.
 DIGITS_EPOCHS = 60.0
 DEFAULT_EPOCHS = 10.0
 
 BUDGETS = ("samples", "epochs", "seconds")
-"""At most one of these settings gives the length of a run, which may grow when it is resumed."""
+"""The settings that give the length of a run. At most one is set, and it may grow on resume."""
 
 _ALGORITHM = (
     "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, "
@@ -95,18 +95,18 @@ class TrainSettings(BaseModel):
 
     algorithm: Annotated[str, Field(description=_ALGORITHM)] = "lasgd"
     wire: str = "auto"
-    """Wire format (compression) of lasgd's averages, such as fp32, int8 or sparse. `auto` follows
-    the link."""
+    """Wire format (compression) of lasgd's averages, such as fp32, int8 or sparse. `auto` adapts it
+    to the link speed."""
     fragments: Literal["auto"] | Annotated[int, Field(ge=1, le=1000)] = "auto"
     """Number of fragments to split the model into; lasgd averages one per round. `auto` usually
     means 4."""
     steps_per_round: Literal["auto"] | Annotated[float, Field(gt=0, le=1e6)] = "auto"
-    """Local steps between averaging rounds. lasgd counts those of the fastest ranks and waits at
+    """Local steps between averaging rounds. lasgd counts the fastest ranks' steps and waits at
     most 30 s. `auto` means 1, and for lasgd up to 3 if rounds take CPU time from training."""
     outer_lr: Positive | None = None
     """Learning rate of the outer step. Default: 0.7 (diloco), 1 (sparseloco)."""
     top_k: Annotated[int, Field(ge=1, le=4096)] | None = None
-    """Number of entries that sparseloco sends of every 4,096. Default: 64."""
+    """Number of entries that sparseloco sends out of every 4,096. Default: 64."""
     error_decay: Annotated[float, Field(ge=0, le=1)] | None = None
     """Factor by which sparseloco multiplies its unsent updates in every round. Default: 0.95."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
@@ -188,7 +188,7 @@ class TrainSettings(BaseModel):
     checkpoints."""
 
     device: Literal["auto", "cpu", "cuda", "mps", "xpu"] = "auto"
-    """Training device. `auto` uses a GPU if there is one, and another one for each local rank."""
+    """Training device. `auto` uses GPUs if there are any, a different GPU for each local rank."""
     averages_on: Literal["auto", "device", "host"] = "auto"
     """Where to keep the parameter copies for averaging. `auto` uses the GPU only while it has
     room, and otherwise the host's memory."""
@@ -246,12 +246,12 @@ class TrainSettings(BaseModel):
 
 
 class SimulationSettings(TrainSettings):
-    """The settings of `lasgd simulate`: those of a training run, and the simulated cluster."""
+    """The settings of `lasgd simulate`: the training settings and the simulated cluster."""
 
     network: str | None = None
-    """Links, such as `100mbit,latency=20ms`. The same as link= in --condition."""
+    """Network link of each rank, such as `100mbit,latency=20ms`. Equals link= in --condition."""
     compute: str | None = None
-    """Step time, such as `50ms,sigma=0.2+straggler=last:4x`. The same as step= in --condition.
+    """Step time, such as `50ms,sigma=0.2+straggler=last:4x`. Equals step= in --condition.
     Default: 100ms."""
 
     @property
@@ -297,8 +297,8 @@ MAY_DIFFER = frozenset(
         "compile",
     }
 )
-"""Settings that may differ between ranks, and may change on resume. Of `data`, only the path may
-differ."""
+"""Settings that may differ between ranks, and may change on resume. `data` may have another path,
+but must hold the same images."""
 
 
 def is_import_path(model: str) -> bool:
@@ -340,7 +340,7 @@ def run_name(settings: TrainSettings) -> str:
     return f"{name}-virtual"
 
 
-# Named sets of training settings from the literature, selected with `--preset`.
+# Presets
 
 
 IMAGENET: dict[str, Any] = {
@@ -357,9 +357,9 @@ IMAGENET: dict[str, Any] = {
     "precision": "bf16",
     "channels_last": True,
 }
-"""ResNet-50 on ImageNet. Sources: P. Goyal et al. (2017), arXiv 1706.02677, for epochs, warm-up,
-weight decay and the learning rate; T. He et al. (2018), arXiv 1812.01187, for the cosine, label
-smoothing and biases without decay."""
+"""The settings for ResNet-50 on ImageNet. Sources: P. Goyal et al. (2017), arXiv 1706.02677, for
+epochs, warm-up, weight decay and the learning rate; T. He et al. (2018), arXiv 1812.01187, for
+cosine decay, label smoothing and biases without weight decay."""
 
 BASE_BATCH_SIZE = 256
 BASE_LR = 0.1
@@ -367,6 +367,7 @@ BASE_LR = 0.1
 et al.). It is not scaled down for smaller batches, which made short runs less accurate."""
 
 PRESETS = {"imagenet": IMAGENET}
+"""Named sets of training settings from the literature, selected with `--preset`."""
 
 
 MAX_WORKERS = 8

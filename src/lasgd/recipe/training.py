@@ -1,4 +1,7 @@
-"""Builds a rank's dataset, model, optimizer and options of `attach` from the settings of a run."""
+"""Builds a rank's dataset, model, optimizer and `attach` options, and defines its training step.
+
+Real and simulated ranks share the training step and the learning rate schedule.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,8 @@ from lasgd.recipe.models import build_model, check_model
 from lasgd.recipe.settings import TrainSettings, is_library_model
 
 SEED_STRIDE = 1_000_003
-"""It exceeds any number of ranks, so that runs with different seeds share no rank's seed."""
+"""The factor between a run's seed and the seed of its rank 0. It exceeds any number of ranks, so
+that ranks of runs with different seeds never get the same seed."""
 
 
 def make_model(settings: TrainSettings, data: ImageSplits) -> nn.Module:
@@ -102,7 +106,7 @@ def open_dataset(settings: TrainSettings) -> ImageSplits:
 
 
 def budget(settings: TrainSettings, data: ImageSplits) -> int | None:
-    """Returns the samples of all ranks for --samples or --epochs, or None for --seconds."""
+    """Returns the training budget in samples over all ranks, or None if it is in seconds."""
     if settings.seconds is not None or settings.samples is not None:
         return settings.samples
     _, epochs = settings.budget
@@ -127,7 +131,7 @@ def averaging_config(
     )
 
 
-# The training step and the learning rate schedule, shared by real and simulated ranks.
+# The training step and the learning rate schedule
 
 
 # The warm-up starts above zero, because the progress stays at 0 until the first averaging round
@@ -152,7 +156,7 @@ def compute_gradients(
 def step_optimizer(
     optimizer: torch.optim.Optimizer, settings: TrainSettings, progress: float
 ) -> None:
-    """Steps with the learning rate for the run's `progress` (0 to 1), and clears the gradients."""
+    """Steps the optimizer at the learning rate for `progress` (0 to 1), and clears gradients."""
     lr = settings.lr * lr_factor(progress, settings.warmup)
     for group in optimizer.param_groups:
         group["lr"] = lr

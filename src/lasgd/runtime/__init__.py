@@ -2,12 +2,12 @@
 
 Read these modules first, in this order:
 
-    averaging.py      `Averaging`, which has what a training loop calls
-    training_loop.py  the implementation of `Averaging`: the start, the step boundary and `close`
+    averaging.py      `Averaging`, the object that a training loop calls
+    training_loop.py  implements `Averaging`: start, step boundary, `close` and the leader
     run_plan.py       the decisions of `attach`, from which the runtime is built
     workers.py        creates the replica, the threads and the monitors, and connects them
     engine/           executes the algorithm: the step driver and the communicator thread
-    run_ending.py     from the end of the training loop to the final average
+    run_ending.py     takes a rank from the end of its training loop to the final average
 
 The other packages:
 
@@ -21,6 +21,6 @@ The other packages:
 The other modules each implement one feature:
 
     mean_model.py              `Averaging.mean_model` and `Averaging.mean_weights`
-    usage_checks.py            warnings of habits from DDP that would silently cost accuracy
-    seeding.py                 different random numbers on each rank
+    usage_checks.py            warns of DDP habits that would silently cost accuracy
+    seeding.py                 gives each rank different random numbers
 """

@@ -49,7 +49,7 @@ class Averaging:
     def rank(self) -> int:
         """The rank of this process, which is unique in the run.
 
-        A multi-GPU node is a member under its first rank. An elastic run can lose rank 0, and never
+        A multi-GPU node is identified by its first rank. An elastic run can lose rank 0, and never
         reuses that number, so test `is_leader` instead of `rank == 0`.
         """
         return self.runtime.rank
@@ -61,17 +61,17 @@ class Averaging:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this is the one rank that should do what is done once, such as saving the model.
+        """Whether this rank should do the tasks that only one rank does, such as saving the model.
 
             if averaging.is_leader:
                 torch.save(model.state_dict(), "model.pt")
 
         The leader is the lowest live rank, on whichever machine that runs. In an elastic run it can
         change at any step, so read this property each time. No rank is the leader during the
-        seconds that it takes to detect its loss.
+        seconds that it takes to detect a lost leader.
 
         The leader no longer changes once the run has finished, not even after `close`. If all ranks
-        leave or close before the end, the last one to do so is the leader. Reading the property
+        leave or close before the end, the last rank to do so is the leader. Reading the property
         waits only after a pause of this process, and then for one heartbeat. If the network is
         partitioned just as the run finishes, there may be a second leader, which logs a warning.
         """
@@ -97,7 +97,7 @@ class Averaging:
     def start(self) -> None:
         """Starts the clock and the background threads.
 
-        The first batch, step or `with` block does so implicitly.
+        The first batch, step or `with` block calls this method implicitly.
         """
         self.runtime.start()
 
@@ -117,18 +117,18 @@ class Averaging:
         new pass.
 
         Inside `epochs`, iteration stops at the end of the epoch and continues from there in the
-        next one.
+        next epoch.
 
         Raises:
             ConfigurationError: If the loader is empty, cannot be restarted, or hides an
                 ElasticSampler in a wrapper or a batch sampler.
-            DataError: If the dataset does not match that of the other ranks or of the checkpoint.
+            DataError: If the dataset differs from the other ranks' or the checkpoint's dataset.
         """
         return self.runtime.batches(loader)
 
     @property
     def is_last_batch(self) -> bool:
-        """Whether the latest batch of `batches` is known to be this rank's last of the epoch."""
+        """Whether the latest batch from `batches` is known to end this rank's epoch."""
         return self.runtime.loop.is_last_batch
 
     def epochs(self, n: int) -> Iterator[int]:
@@ -140,8 +140,8 @@ class Averaging:
                 scheduler.step()
 
         An epoch ends when all ranks together have used another 1/n of the budget. A fast rank
-        therefore takes more steps per epoch than a slow one, which may take none. A resumed run
-        starts at the first unfinished epoch.
+        therefore takes more steps per epoch than a slow rank, which may take no step at all. A
+        resumed run starts at the first unfinished epoch.
         """
         return self.runtime.epochs(n)
 
@@ -172,8 +172,9 @@ class Averaging:
     def mean_weights(self) -> dict[str, Tensor]:
         """Returns a state dict with a copy of the latest mean of all replicas.
 
-        Tensors that are not averaged are this rank's. The first call may wait until the whole
-        model has been averaged. The baselines keep no mean, and return this rank's own weights.
+        Tensors that are not averaged have this rank's values. The first call may wait until the
+        whole model has been averaged. The baselines keep no mean, and return this rank's own
+        weights.
         """
         return self.runtime.mean.weights()
 
@@ -189,9 +190,9 @@ class Averaging:
     def register_state(self, **objects: Any) -> None:
         """Adds objects to the checkpoints of `attach(run=...)`, and restores them after resuming.
 
-        Each is a dict or has `state_dict` and `load_state_dict`, like a scheduler or a GradScaler.
-        Call it before the first step. All ranks resume with the leader's state. Without `run`, it
-        does nothing.
+        Each object is a dict or has `state_dict` and `load_state_dict`, like a scheduler or a
+        GradScaler. Call this method before the first step. All ranks resume with the leader's
+        state. Without `run`, the method does nothing.
 
         Raises:
             ConfigurationError: If a state holds anything but tensors, numbers, strings, None,
@@ -205,9 +206,9 @@ class Averaging:
     def stop(self, *, final_average: bool = False) -> None:
         """Asks all ranks to stop early. `finished` becomes true when they have agreed.
 
-        By default the replicas stay as they are and a checkpoint becomes due, as suits an
-        interruption. With `final_average`, the run ends as if its budget were used, as suits early
-        stopping.
+        By default the replicas stay as they are and a checkpoint becomes due, which suits an
+        interruption. With `final_average`, the run ends as if its budget were used up, which suits
+        early stopping.
         """
         flag = RankRequestFlags.FINISH if final_average else RankRequestFlags.END
         self.runtime.counters.request(flag)

@@ -24,8 +24,8 @@ from lasgd.runtime.workers import RankWorkers
 class MeanModelProvider:
     """Builds state dicts and a model copy that hold the averaged weights.
 
-    The training thread uses it. Its methods disable `torch.inference_mode`, because later rounds
-    must be able to update the tensors in place.
+    Only the training thread uses this class. Its methods disable `torch.inference_mode`, because
+    later rounds must be able to update the tensors in place.
     """
 
     def __init__(self, role: Role, workers: RankWorkers, ending: RunEnding):
@@ -82,7 +82,7 @@ class MeanModelProvider:
     def _state_of(
         self, model: nn.Module, vector: Tensor | None, copies_frozen: bool = False
     ) -> dict[str, Tensor]:
-        """Returns a state dict of `model` with the averaged tensors of `vector`, or its own."""
+        """Returns a state dict of `model`, with the averaged tensors from `vector` if given."""
         state = self._replica.layout.state_dict(model, vector, copies_frozen)
         self._sync.wait_mean_distributed(model, state, vector)
         return state
@@ -133,7 +133,7 @@ class MeanModelProvider:
         vector = latest.values
         if vector.is_cpu:
             return vector
-        # On a GPU, only the communicator's stream may read it.
+        # On a GPU, only the communicator's stream may read the mean.
         return self._replica.store.wait_mean_on_host(vector)
 
     def _wait_first_cycle(self, latest: LatestMean) -> None:

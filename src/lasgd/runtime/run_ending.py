@@ -14,7 +14,7 @@ from lasgd.runtime.run_plan import RunPlan
 from lasgd.runtime.workers import RankWorkers
 
 WARN_AFTER_IDLE_STEPS = 10
-"""A rank warns if its loop has ended and it has waited for others for this many step durations."""
+"""How long a rank whose loop has ended waits for the other ranks before it warns, in steps."""
 LOOP_ADVICE = (
     "Loop over your data with `for batch in averaging.batches(loader)`, which ends when the budget "
     "is used, and set no limit of your own"
@@ -45,7 +45,7 @@ class RunEnding:
         phase = self._lifecycle.phase
         if phase in (LifecyclePhase.READY, LifecyclePhase.CLOSED):
             raise ConfigurationError(
-                f"call wait_end between start and close; this averaging is {phase.value}"
+                f"training can end only between start and close; this averaging is {phase.value}"
             )
         self._workers.sync.wait_loop_ended()
         self._hand_over_model()
@@ -75,7 +75,7 @@ class RunEnding:
             )
 
     def _hand_over_model(self) -> None:
-        """Gives the communicator all that it lacks of this rank's local steps."""
+        """Hands the model over to the communicator, so that rounds include the last local steps."""
         averages_in_background = self._algorithm.communicate and not self._algorithm.uses_p2p
         if averages_in_background:
             self._workers.write_monitor.undo_initial_writes()  # if the rank has taken no step
@@ -93,7 +93,7 @@ class RunEnding:
             )
 
     def _end_local_steps(self) -> None:
-        """Tells the other ranks that this one takes no more steps."""
+        """Tells the other ranks that this rank takes no more steps."""
         self._counters.record_loop_end()
         if not self._algorithm.shares_run_state:
             self._run_state.update_locally(self._counters)

@@ -17,7 +17,7 @@ from lasgd.runtime.nodes.role import Role
 
 @dataclass(frozen=True, kw_only=True)
 class RunArguments:
-    """The arguments of `attach` that the runtime needs, each in a single form."""
+    """The arguments of `attach` that the runtime needs, in normalized form."""
 
     optimizers: Sequence[Optimizer]
     samples: int | None
@@ -45,15 +45,15 @@ class RunArguments:
 class RunPlan(RunArguments):
     """What this rank trains, with whom, and how.
 
-    `algorithm` has the settings on which the ranks have agreed, and `batch_size` is that of the
-    whole member.
+    `algorithm` has the settings on which the ranks have agreed, and on a multi-GPU node,
+    `batch_size` is the sum over the node's ranks.
     """
 
     role: Role
     group: RankGroup
     layout: FlatLayout
     adapts_steps: bool
-    """Whether local hyperparameters replace the user's during optimizer steps."""
+    """Whether local hyperparameters replace the user's values during optimizer steps."""
     low_precision: Sequence[bool]
     """For each parameter group, whether it has 16 bits on any initial rank."""
     warn: Callable[[str], None]
@@ -61,9 +61,10 @@ class RunPlan(RunArguments):
     has_other_saver: bool
     """Whether a recorder saves the final model, even if the leader is lost."""
     node_sizes: Mapping[int, int] | None = None
-    """The number of ranks of each member, if all take the same steps, as in a DDP program."""
+    """The number of ranks of each member. It is set only if all ranks take the same steps, as in a
+    DDP program."""
 
     @property
     def fragments(self) -> int:
-        """The number of fragments, of which a model with few rows may yield fewer."""
+        """The requested number of fragments. A model with few rows may yield fewer fragments."""
         return self.algorithm.fragments(self.config.fragments, self.layout.size)

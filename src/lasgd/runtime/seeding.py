@@ -1,4 +1,4 @@
-"""Gives each rank different random numbers in its training loop, and equal ones outside it."""
+"""Gives each rank different random numbers inside its training loop, and equal numbers outside."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ T = TypeVar("T")
 
 
 class RunSeeds:
-    """Reseeds torch, `random` and NumPy. The seeds depend only on the script's and on the rank.
+    """Reseeds torch, `random` and NumPy. New seeds depend only on the script's seeds and rank.
 
     In the loop, the usual `torch.manual_seed(0)` would give all ranks the same batches and dropout
-    masks. Outside it, they must agree on random choices such as a validation split.
+    masks. Outside the loop, the ranks must agree on random choices such as a validation split.
     """
 
     def __init__(self, rank: int):

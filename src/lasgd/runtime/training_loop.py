@@ -1,4 +1,7 @@
-"""Connects one rank's training loop to its background workers, from the start to `close`."""
+"""Connects one rank's training loop to its background workers, from the start to `close`.
+
+`RankRuntime` implements `Averaging`. `Leadership` decides which rank acts for the whole run.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +33,13 @@ from lasgd.runtime.seeding import RunSeeds, reseed_after_resume
 from lasgd.runtime.usage_checks import UsageChecks
 from lasgd.runtime.workers import RankWorkers
 
-# Decides which rank is the leader, which acts for the whole run.
-#
-# See docs/design/0039-leader-and-exit-codes.md.
-
 
 class Leadership:
-    """The leader is the lowest member of the run. Any thread may call the methods.
+    """Decides which rank is the leader, which acts for the whole run. Any thread may use it.
 
-    All members have the same list of members, so no election is needed. Only a rank that has lost
-    contact or has left can have an outdated list, and the lighthouse decides for it.
+    The leader is the lowest member. All members have the same list of members, so no election is
+    needed. Only a rank that has lost contact or has left can have an outdated list, and the
+    lighthouse decides for that rank. See docs/design/0039-leader-and-exit-codes.md.
     """
 
     def __init__(
@@ -80,13 +80,13 @@ class Leadership:
         return self.is_leader()
 
     def preceding_ranks(self) -> Sequence[int]:
-        """Returns the live ranks that precede this one as the leader.
+        """Returns the live ranks that come before this rank in the order of leadership.
 
         Checkpoints, records and trackers follow this order alone, so that they continue on a rank
         that is cut off.
         """
         group = self._group
-        if not self._is_member:  # another process stands for this one under the group's rank
+        if not self._is_member:  # the node's leader represents this process, as `group.rank`
             return [group.rank]
         if group.is_joining and not group.rendezvous.has_model:
             return range(group.rank)  # it does not know the members yet, so assumes all are alive
@@ -199,7 +199,7 @@ class RankRuntime:
     # Extensions
 
     def add_component(self, component: RuntimeComponent, before: Any = None) -> None:
-        """Starts, finalizes and closes `component` with the run, last or `before` another one."""
+        """Adds a component that starts and ends with the run, last or ahead of `before`."""
         components = self.workers.components
         index = len(components) if before is None else components.index(before)
         components.insert(index, component)
@@ -304,7 +304,7 @@ class RankRuntime:
         self.ensure_started()
 
     def on_idle(self) -> None:
-        """Does what a step would, while this rank has no samples."""
+        """Checks for errors and keeps the workers running while this rank has no samples."""
         self._on_batch(None)
         self.communicator.begin()
         self.workers.sync.wait_synchronized()
@@ -379,7 +379,7 @@ class RankRuntime:
 def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:
     """Closes finished runs whose hooks are still on these optimizers.
 
-    Raises ConfigurationError for one that is in progress.
+    Raises ConfigurationError if such a run is still in progress.
     """
     for optimizer in optimizers:
         if optimizer not in _attached:

@@ -1,4 +1,8 @@
-"""Warns of habits from DDP that would silently cost accuracy when the ranks' speeds differ."""
+"""Warns of habits from DDP that would silently cost accuracy when the ranks' speeds differ.
+
+The checks find collectives in the training loop, learning rate schedules that follow local steps,
+ranks that train on the same batches, and ranks whose own data counts more because they are faster.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,6 @@ from lasgd.core.status.rank_counters import RankCounters
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.optimizer.step_hooks import CopySafeHook
 from lasgd.runtime.run_plan import RunPlan
-
-# Gives the checks of a rank's data access to its batches and to the model's inputs.
 
 
 def register_input_hook(model: nn.Module, observe: Callable[[Any], object]) -> RemovableHandle:
@@ -48,23 +50,24 @@ def batch_tensors(batch: Any) -> Iterator[Tensor]:
 
 
 OBSERVED_STEPS = 20
-"""How many steps are observed before a schedule or a speed counts, as the first ones mislead."""
+"""The number of steps to observe before judging a schedule or a speed, as early steps mislead."""
 
 MAX_LR_DIFFERENCE = 0.05
-"""The tolerated difference from the mean of all ranks, relative to the largest rate so far."""
+"""The tolerated difference between a rank's learning rate and the mean of all ranks, relative to
+the largest learning rate so far."""
 
 MAX_SPEED_RATIO = 1.5
-"""Ranks with their own data get a warning if one is this many times as fast as another."""
+"""Ranks with their own data get a warning if one rank is this many times as fast as another."""
 
 HASHED_ELEMENTS = 4096
 """The approximate number of elements of each tensor that enter a batch's hash."""
 
 
 class UsageChecks:
-    """All checks of one rank. Only the training thread calls its methods."""
+    """Runs all usage checks of one rank. Only the training thread calls its methods."""
 
     def __init__(self, plan: RunPlan, context: RankContext, begin: Callable[[], None]):
-        """It calls `begin` at the first forward pass of a loop without `Averaging.batches`."""
+        """`begin` is called at the first forward pass of a loop without `Averaging.batches`."""
         self._context = context
         self._counters = context.counters
         self._duplicates = DuplicateBatchDetector(plan.role.module, self._counters, begin)
@@ -97,7 +100,7 @@ class UsageChecks:
         self._duplicates.close()
 
     def _mean_lr(self, lr: float) -> float:
-        """Reports this rank's learning rate, and returns the mean with the others' latest ones."""
+        """Reports this rank's learning rate, and returns the mean of all ranks' latest rates."""
         self._counters.record_lr(lr)
         members, _, table = self._context.peer_stats.headers
         rates = dict(zip(members, table[:, RankMetricField.LEARNING_RATE].tolist(), strict=True))
@@ -119,7 +122,7 @@ class UsageChecks:
         )
 
     def _check_speeds(self, table: np.ndarray) -> None:
-        """Warns once if the ranks have their own data, and that of some counts much more."""
+        """Warns once if ranks have their own data, and a fast rank's data counts much more."""
         if self._context.run_state.sample_schedule is not None:
             self._checks_speeds = False
             return
@@ -196,7 +199,7 @@ class DuplicateBatchDetector:
     """
 
     def __init__(self, model: nn.Module, counters: RankCounters, begin: Callable[[], None]):
-        """Registers a hook on `model`. If it sees the first batch, it calls `begin`."""
+        """Registers a forward hook on `model`, which calls `begin` if it sees the first batch."""
         self._counters = counters
         self._begin = begin
         self._is_compared = False
@@ -213,7 +216,7 @@ class DuplicateBatchDetector:
             self.close()
 
     def compare(self, members: Sequence[int], table: np.ndarray) -> None:
-        """Warns once if the `members`' `table` has equal first-batch hashes for several ranks.
+        """Warns once if several ranks have the same first-batch hash in the status `table`.
 
         Called after every step.
         """

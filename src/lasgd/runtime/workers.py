@@ -1,4 +1,7 @@
-"""Creates the replica, the background threads and the monitors of one rank, and connects them."""
+"""Creates the replica, the background threads and the monitors of one rank, and connects them.
+
+It also decides whether a GPU model's averaging buffers are on the GPU or offloaded to the host.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +39,8 @@ from lasgd.runtime.membership.frozen_weights import FrozenWeightServer, TrainedP
 from lasgd.runtime.membership.initial_sync import sent_to_joining_ranks
 from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
+from lasgd.runtime.monitoring.round_warnings import UnlikeDataWarning
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
-from lasgd.runtime.monitoring.unlike_data import UnlikeDataWarning
 from lasgd.runtime.monitoring.watchdogs import ParentWatchdog
 from lasgd.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
@@ -45,23 +48,21 @@ from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
 from lasgd.runtime.optimizer.step_hooks import clear_state
 from lasgd.runtime.run_plan import RunPlan
 
-# Decides whether the residual and the latest mean of a GPU model are on the GPU or on the host.
-#
-# Rounds are faster on the GPU, but its memory belongs to the script. Each rank decides once and by
-# itself, because the results do not depend on the place.
-
-
 MAX_USE = 0.75
-"""The fraction of the GPU's memory that the process may reach with the averages. The rest is a
-margin for longer samples and for evaluations."""
+"""The fraction of the GPU's memory that the process may use, including the averaging buffers. The
+rest is a margin for longer samples and for evaluations."""
 MAX_SHARE_BEFORE_TRAINING = 0.05
-"""The fraction that the averages may take while the needs of the script are unknown."""
+"""The fraction of the GPU's memory that the averaging buffers may take before training has shown
+how much the script needs."""
 
 
 def should_offload(layout: FlatLayout, averages_on: str, fragments: int) -> bool:
-    """Returns whether a new replica keeps its averages on the host, and its model on a GPU.
+    """Returns whether the residual and the latest mean of a GPU model should be on the host.
 
-    Raises ConfigurationError if the averages must be on a device that does not support that.
+    Rounds are faster on the GPU, but its memory belongs to the script. Each rank decides once and
+    by itself, because the results do not depend on the device.
+
+    Raises ConfigurationError if `averages_on` is "device" and the device does not support that.
     """
     device = layout.device
     if device.type == "cpu":
@@ -85,7 +86,7 @@ def should_offload(layout: FlatLayout, averages_on: str, fragments: int) -> bool
 
 
 class RankWorkers:
-    """The objects that average one rank's model. They reach each other through its methods."""
+    """Owns the objects that average one rank's model, and passes calls between them."""
 
     def __init__(
         self,
@@ -93,7 +94,7 @@ class RankWorkers:
         batch_sizes: Mapping[int, int],
         tensors_in_use: Callable[[], TensorTest | None],
     ):
-        """Creates everything and opens the algorithm's connections, but starts no thread.
+        """Creates the workers and opens the algorithm's connections, but starts no thread.
 
         Collective. `batch_sizes` has the samples per step of each initial member.
         """
@@ -165,7 +166,7 @@ class RankWorkers:
         )
 
     def _create_rounds(self) -> None:
-        """Creates what runs on the communicator thread."""
+        """Creates the write monitor, the communicator and the objects that run on its thread."""
         plan = self._plan
         context = self.context
         replica = context.replica
@@ -292,7 +293,7 @@ class RankWorkers:
     def _describe_hyperparameters(self) -> str:
         algorithm = self._plan.algorithm
         ranks = format_count(self._plan.group.world_size, "rank")
-        start = f"{algorithm.name} on {ranks}: each steps"
+        start = f"{algorithm.name} on {ranks}: each rank steps"
         if self.override is None:
             return (
                 f"{start} with your hyperparameters, and the outer momentum is "
@@ -344,7 +345,7 @@ class RankWorkers:
         self.metrics_logger.warn(message)
 
     def poll(self) -> None:
-        """Raises a background thread's failure, and copies the weights that one is waiting for.
+        """Raises a background thread's failure, and copies any weights that a thread waits for.
 
         Every loop in which the training thread waits for the run must call it.
         """

@@ -28,14 +28,15 @@ class RunFiles:
     """The outputs of a run without a folder, which only logs to its trackers."""
 
     kind: bool | Literal["checkpoints"] = False
-    """What is written. It must be equal on all ranks, because resuming is collective."""
+    """Which files the run writes: none (False), its records (True), or also "checkpoints". The
+    value must be equal on all ranks, because resuming is collective."""
     is_recorded = False
     saves_checkpoints = False
 
     def __init__(self, trackers: Sequence[str | Tracker]):
         check_trackers(trackers)
         self.warn: Callable[[str], None] = logging.getLogger("lasgd").warning
-        """Receives the problems that do not end the run."""
+        """The function that reports problems that do not end the run."""
         self._trackers = trackers
         self._folder: Path | None = None
         self._settings: Mapping[str, Any] = {}
@@ -59,10 +60,10 @@ class RunFiles:
         return False
 
     def wait_checkpoint(self, plan: RunPlan) -> None:
-        """Gets the newest checkpoint of any member, if one `has_checkpoint`. Collective."""
+        """Gets the newest checkpoint of any member, if some member has a checkpoint. Collective."""
 
     def wait_restored(self, plan: RunPlan) -> None:
-        """Loads that checkpoint into the model and the optimizers, before the runtime exists."""
+        """Loads the newest checkpoint into the model and optimizers, before the runtime exists."""
 
     def bind(self, runtime: RankRuntime) -> None:
         """Subscribes the outputs to the metrics of `runtime`."""
@@ -71,7 +72,10 @@ class RunFiles:
             runtime.metrics_logger.add_sink(sink)
 
     def wait_resumed(self, runtime: RankRuntime) -> ScriptState | None:
-        """Restores the run's progress, and starts to save checkpoints. Returns what they hold."""
+        """Restores the run's progress, and starts to save checkpoints, if the run has any.
+
+        Returns the objects that checkpoints hold, or None if the run saves no checkpoints.
+        """
         return None
 
 
@@ -124,7 +128,8 @@ class CheckpointedRunFiles(RecordedRunFiles):
             if name in plan.layout.local:
                 self.warn(
                     f"{name!r} differs between ranks, but checkpoints hold only the leader's "
-                    "values, which all ranks get when the run resumes. Save the others yourself"
+                    "values, which all ranks get when the run resumes. Save the values of the "
+                    "other ranks yourself"
                 )
 
     def has_checkpoint(self) -> bool:
@@ -144,7 +149,7 @@ class CheckpointedRunFiles(RecordedRunFiles):
 
     def wait_restored(self, plan: RunPlan) -> None:
         """Loads the checkpoint, if there is one, so that the replica starts from its model."""
-        if plan.group.is_joining:  # the others may have resumed while this rank was disconnected
+        if plan.group.is_joining:  # the run may have resumed while this rank was disconnected
             return
         self._newest = _wait_shared(plan.role, self._newest)
         if self._newest is not None:
@@ -152,7 +157,7 @@ class CheckpointedRunFiles(RecordedRunFiles):
             plan.role.wait_loaded()
 
     def wait_resumed(self, runtime: RankRuntime) -> ScriptState:
-        """Restores the run's progress, and starts to save checkpoints. Returns what they hold."""
+        """Restores the run's progress, starts saving checkpoints, and returns their objects."""
         recorder = self._recorder
         if runtime.has_joined:
             self._wait_restored_after_joining(runtime)
@@ -173,21 +178,21 @@ class CheckpointedRunFiles(RecordedRunFiles):
         saver = CheckpointSaver(
             self._checkpoints, runtime, self._state, recorder.is_leader, self.warn
         )
-        # It precedes the recorder, so that the checkpoint of a stopped run is complete when
+        # The saver precedes the recorder, so that the checkpoint of a stopped run is complete when
         # run.json says so.
         runtime.add_component(saver, before=recorder)
         return self._state
 
     def _wait_restored_after_joining(self, runtime: RankRuntime) -> None:
-        """Restores what the run could not give this rank, such as its scheduler, from its disk."""
+        """Restores the state that joining does not transfer, such as a scheduler, from disk."""
         own = read_newest(self._checkpoints)[0] if runtime.role.is_member else None
         samples = runtime.run_state.samples
         if own is not None and own.contents.samples > samples:
             self.warn(
                 f"this rank has joined a run at {samples:,} samples, although {own.path} has "
-                f"{own.contents.samples:,}. It is kept until the run has caught up. To resume from "
-                "it, stop all ranks and start them together: give `lasgd run` on the first machine "
-                "the option --machines"
+                f"{own.contents.samples:,}. That checkpoint is kept until the run has caught up. "
+                "To resume from it, stop all ranks and start them together: give `lasgd run` on "
+                "the first machine the option --machines"
             )
             own = None
         checkpoint = _wait_shared(runtime.role, own)
@@ -197,7 +202,7 @@ class CheckpointedRunFiles(RecordedRunFiles):
 
 
 def _wait_shared(role: Role, checkpoint: Checkpoint | None) -> Checkpoint | None:
-    """Returns the member's `checkpoint` on all ranks of its node, which read the same file."""
+    """Returns the `checkpoint` of a node's first rank on all its ranks, which read that file."""
     own_path = None if checkpoint is None else str(checkpoint.path.absolute())
     path = role.wait_first("resume", own_path)
     if role.is_member or path is None:

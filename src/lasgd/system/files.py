@@ -1,4 +1,8 @@
-"""Renames, locks and links, for which Windows has other rules than Linux and macOS."""
+"""File operations that differ between systems: renames, locks, user folders and private files.
+
+A private file is one that only the user can read. Linux and macOS restrict it by its mode. Windows
+ignores modes, so there the file gets an access control list.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ def remove(path: Path) -> None:
 
 
 def _retry_while_open(operation: Callable[[], None]) -> None:
-    """Calls `operation`, on Windows for up to `RETRY_TIMEOUT_S`.
+    """Calls `operation`. On Windows, retries after a PermissionError for up to `RETRY_TIMEOUT_S`.
 
     Windows refuses to rename or delete a file while any process has it open, as `lasgd watch` and
     virus scanners do for a moment.
@@ -73,7 +77,7 @@ def open_for_locking(path: Path) -> Iterator[int]:
     if not path.is_dir():
         descriptor = os.open(path, os.O_RDWR)  # NFS locks need write access
     elif host.IS_WINDOWS:
-        # Windows cannot lock a folder. A file takes its place, outside so that it stays empty.
+        # Windows cannot lock a folder. A file elsewhere stands in, so the folder stays empty.
         key = hashlib.sha256(os.fsencode(os.path.normcase(path.resolve()))).hexdigest()[:32]
         stand_in = Path(tempfile.gettempdir(), "lasgd-locks", key)
         stand_in.parent.mkdir(exist_ok=True)
@@ -87,9 +91,9 @@ def open_for_locking(path: Path) -> Iterator[int]:
 
 
 def try_lock(descriptor: int, is_shared: bool) -> bool:
-    """Takes a lock that ends with the descriptor. Returns False if another one conflicts with it.
+    """Takes a lock that lasts until the descriptor is closed.
 
-    Raises OSError on a file system without locks.
+    Returns False if another lock conflicts with it. Raises OSError on a file system without locks.
     """
     if sys.platform == "win32":
         return win32.try_lock(descriptor, is_shared)
@@ -116,14 +120,7 @@ def is_executable(path: str) -> bool:
     return os.access(path, os.X_OK)
 
 
-# The user's cache folder, and files that only the user can read.
-#
-# Linux and macOS restrict a file by its mode. Windows ignores modes, so there the file gets an
-# access control list.
-
-
-if sys.platform == "win32":
-    from lasgd.system import win32
+# The user's folders and private files
 
 
 def cache_folder() -> Path:
@@ -141,8 +138,11 @@ def temporary_folder() -> Path:
     return Path(tempfile.gettempdir(), f"lasgd-{os.getuid()}")
 
 
-def create_folder(path: Path) -> None:
-    """Creates a folder unless it exists. Raises OSError unless only this user can change it."""
+def create_private_folder(path: Path) -> None:
+    """Creates a private folder unless it exists.
+
+    Raises OSError if this user cannot write to the folder, or another user can.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     if sys.platform == "win32":
         with contextlib.suppress(FileExistsError):
@@ -155,8 +155,8 @@ def create_folder(path: Path) -> None:
         raise PermissionError(f"{path} is not writable, or others can write to it")
 
 
-def write(path: Path, text: str, overwrites: bool = True) -> None:
-    """Writes a file that is never incomplete, or readable by other users. Raises OSError.
+def write_private(path: Path, text: str, overwrites: bool = True) -> None:
+    """Atomically writes a file that only this user can read. Raises OSError.
 
     Without `overwrites`, an existing file is kept, even if it is created at the same time.
     """
@@ -178,8 +178,8 @@ def write(path: Path, text: str, overwrites: bool = True) -> None:
             draft.unlink()
 
 
-def read(path: Path, max_characters: int) -> str:
-    """Returns the beginning of a text file. Raises OSError unless only this user can access it."""
+def read_private(path: Path, max_characters: int) -> str:
+    """Returns the beginning of a private text file. Raises OSError if other users have access."""
     if sys.platform == "win32":
         is_shared = path.is_symlink() or win32.others_have_access(path, ignores_reading=False)
         descriptor = os.open(path, os.O_RDONLY | os.O_BINARY)

@@ -1,4 +1,4 @@
-"""Which operating system this is, and what it reports about the machine."""
+"""Which operating system this is, and what it reports about the machine and its resources."""
 
 from __future__ import annotations
 
@@ -24,16 +24,19 @@ WORKER_START_METHOD = "fork" if IS_LINUX else "spawn"
 """How data loader workers are started. Windows cannot fork, and on macOS it is unsafe."""
 
 HAS_FULL_TCP_STORE = not IS_WINDOWS
-"""On Windows, PyTorch's TCPStore lacks its default backend, libuv, and cannot adopt a socket."""
+"""Whether PyTorch's TCPStore has its default backend, libuv, and can adopt a socket. Both features
+are missing on Windows."""
 
 NEEDS_TCP_RETRANSMISSION_LIMIT = IS_LINUX
-"""Linux retransmits to a dead peer for 15 minutes. Windows gives up sooner by itself, Wine rejects
-the socket option, and ZeroMQ ignores it on macOS."""
+"""Whether sockets need a time limit on retransmissions. Linux retransmits to a dead peer for 15
+minutes. Windows gives up sooner by itself, Wine rejects the socket option, and ZeroMQ ignores it on
+macOS."""
 
 HOSTS_FILE = r"C:\Windows\System32\drivers\etc\hosts" if IS_WINDOWS else "/etc/hosts"
 
 WANTED_OPEN_FILES = 4096
-"""A rank needs several descriptors for each other rank. macOS starts processes with 256."""
+"""The limit on open files that lasgd asks for. A rank needs several descriptors for each other
+rank, and macOS starts processes with a limit of 256."""
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 NETWORK_NAMESPACE = Path("/proc/self/ns/net")
@@ -44,7 +47,8 @@ MAX_HOST_NAME_LENGTH = 40
 def loopback_id() -> str | None:
     """Returns a random value that is equal for the processes that share a loopback interface.
 
-    Only Linux provides one. Elsewhere the result is None, also under Wine, which can read /proc.
+    Only Linux provides such a value. Elsewhere the result is None, also under Wine, which can read
+    /proc.
     """
     if IS_LINUX:
         # Linux draws a value at each boot, which its containers share.
@@ -117,19 +121,19 @@ def host_name() -> str:
 
 
 def restart_python(arguments: list[str], variables: dict[str, str]) -> None:
-    """Replaces this process by a new Python. It returns if that is impossible, as on Windows."""
+    """Replaces this process by a new Python. Returns only if that is impossible, as on Windows."""
     if not IS_WINDOWS:
         with contextlib.suppress(OSError):
             os.execve(sys.executable, [sys.executable, *arguments], os.environ | variables)
 
 
-# Counts the CPU cores available to this process and the ranks that share them.
+# CPU cores
 
 
 def ranks_sharing_cores(environment: Mapping[str, str] = os.environ) -> int:
     """Returns how many ranks, including this one, run on the CPU cores of this process.
 
-    Under torchrun all ranks of a host share its cores. Slurm's srun gives each rank its own.
+    Under torchrun all ranks of a host share its cores. Slurm's srun gives each rank its own cores.
     """
     is_one_task_per_rank = environment.get("SLURM_NTASKS") == environment.get("WORLD_SIZE", "")
     if is_one_task_per_rank:
@@ -144,13 +148,13 @@ def usable_cores() -> int:
     return os.cpu_count() or 1
 
 
-# Measures the memory of the host that this process can still use.
+# Memory
 
 
 CGROUP = Path("/sys/fs/cgroup")
 
 
-def available_bytes() -> int:
+def available_memory_bytes() -> int:
     """Returns the memory that this process may still allocate on its machine and in its cgroup."""
     available = psutil.virtual_memory().available
     if not IS_LINUX:

@@ -81,9 +81,9 @@ class ProcessGroup(subprocess.Popen[bytes]):
         self.send_signal(signals.SIGKILL)
 
     def signal_group(self, signum: int) -> None:
-        """Sends SIGKILL to every process that is left in the group.
+        """Sends `signum` to every process that is left in the group.
 
-        Signal 0 does nothing.
+        On Windows, only SIGKILL has an effect.
         """
         if sys.platform != "win32":
             with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -93,10 +93,12 @@ class ProcessGroup(subprocess.Popen[bytes]):
 
 
 def die_with_parent(parent: int, with_group: bool = False) -> None:
-    """Kills this process, and `with_group` its whole group, when the process `parent` exits.
+    """Kills this process when the process `parent` exits.
 
-    On Linux, that happens when the *thread* that started this process exits. Windows needs nothing,
-    if this process belongs to a `ProcessGroup`.
+    If `with_group` is True, the whole process group is killed.
+
+    On Linux, the process is killed when the *thread* that started this process exits. Windows needs
+    nothing, if this process belongs to a `ProcessGroup`.
     """
     if sys.platform == "win32":
         return
@@ -136,7 +138,7 @@ def is_parent_alive(parent: int) -> bool:
 def isolate_worker(parent: int | None) -> None:
     """Makes a worker process ignore the stop signals that are meant for its parent.
 
-    It still dies with the process `parent`, if that is given.
+    The worker still dies with the process `parent`, if that is given.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     if parent is not None and sys.platform != "win32":

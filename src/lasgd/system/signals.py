@@ -21,16 +21,12 @@ import psutil
 if sys.platform == "win32":
     from lasgd.system import win32
 
-    # Windows lacks these signals, so they get Linux's numbers. Only `ProcessGroup` can send them.
+    # Windows lacks these signals, so they get Linux's numbers.
     SIGKILL = 9
-    SIGCONT = 18
-    SIGSTOP = 19
     STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
     _SIGBUS = ()
 else:
     SIGKILL = signal.SIGKILL
-    SIGCONT = signal.SIGCONT
-    SIGSTOP = signal.SIGSTOP
     STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     _SIGBUS = (signal.SIGBUS,)
 
@@ -53,7 +49,7 @@ _is_sigint_held = threading.Event()  # used on Windows only
 
 
 def signal_name(signum: int) -> str:
-    """Returns a name such as `SIGKILL`, or `signal 77` for a number without one."""
+    """Returns a name such as `SIGKILL`, or `signal 77` for a number without a name."""
     names = {SIGKILL: "SIGKILL"} | {known.value: known.name for known in signal.Signals}
     return names.get(signum, f"signal {signum}")
 
@@ -61,8 +57,8 @@ def signal_name(signum: int) -> str:
 def return_code(exit_code: int, was_abrupt: bool = False) -> int:
     """Returns the exit code of a process, or the negated number of the signal that has killed it.
 
-    On Windows, a killed process can have the same code as one that has failed. It counts as killed
-    if its end `was_abrupt`, which means that it has not run its exit handlers.
+    On Windows, a killed process can have the same code as one that has failed. The process counts
+    as killed if `was_abrupt` is True, which means that it has not run its exit handlers.
     """
     if sys.platform != "win32":
         return exit_code
@@ -77,7 +73,8 @@ def return_code(exit_code: int, was_abrupt: bool = False) -> int:
 def receive_signals() -> None:
     """Makes the handlers of this process receive the SIGINT and SIGTERM of `send_signal`.
 
-    It starts a thread on Windows, and does nothing elsewhere. Calling it twice is harmless.
+    This function starts a thread on Windows, and does nothing elsewhere. Calling it twice is
+    harmless.
     """
     if sys.platform != "win32":
         return
@@ -143,7 +140,7 @@ def block_sigint() -> Iterator[None]:
 
 
 def hold_sigint() -> None:
-    """Keeps the SIGINT of `send_signal` from this thread, whichever handler is installed later."""
+    """Blocks the SIGINT of `send_signal` in this thread, whichever handler is installed later."""
     if sys.platform == "win32":
         _is_sigint_held.set()
     else:

@@ -1,4 +1,4 @@
-"""What the kernel offers for TCP: listening sockets, reserved ports, and a limit on the rate."""
+"""The kernel's TCP features: blocking new connections, reserving ports, and limiting the rate."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def block_connections(
 def find_listeners() -> dict[int, tuple]:
     """Returns the addresses of this process's listening sockets by file descriptor.
 
-    It is empty except on Linux.
+    The result is empty except on Linux.
     """
     listeners = {}
     if not host.IS_LINUX:
@@ -74,17 +74,16 @@ def borrow(descriptor: int) -> Iterator[socket.socket]:
         wrapper.detach()
 
 
-# Reserves a TCP port for a server that another process starts later.
-
-
 @contextlib.contextmanager
 def reserve_port() -> Iterator[int]:
-    """Yields a port that is free on all local addresses.
+    """Yields a free port for a server that another process starts later.
+
+    The port is free on all local addresses.
 
     Linux may assign a port again as soon as it is released. There, the port therefore stays bound
-    until the context exits. Only a server that names it and sets SO_REUSEADDR, as TCPStore does,
-    can listen on it. On other systems that server could be refused, so the port is released at
-    once.
+    until the context exits. Only a server that names the port and sets SO_REUSEADDR, as TCPStore
+    does, can listen on it. On other systems that server could be refused, so the port is released
+    at once.
 
     Raises OSError if no port is free.
     """
@@ -107,22 +106,23 @@ def _socket_for_all_addresses() -> socket.socket:
     return dual_stack
 
 
-# Limits the rate of TCP connections in the kernel, which spaces their packets evenly.
-
+# Limiting the sending rate
 
 _SO_MAX_PACING_RATE = 47  # from <asm-generic/socket.h>; Python's socket module does not define it
 _MIN_RTT_BYTES = slice(148, 152)  # tcpi_min_rtt in <linux/tcp.h>, in microseconds
 
 MIN_PACED_RTT_US = 3000
 BURST_S = 0.005
-"""If the round trip is shorter, Linux sends bursts of up to 64 kB at any rate (tcp_tso_rtt_log). A
-send buffer that holds this much time of data prevents them."""
+"""The size of a rate-limited socket's send buffer, in seconds of data. If the round trip is below
+`MIN_PACED_RTT_US`, Linux sends bursts of up to 64 kB at any rate (tcp_tso_rtt_log), and this small
+buffer prevents them."""
 
 
 def limit_sending_rate(addresses: Container[tuple[str, int]], bytes_per_s: float) -> None:
-    """Limits each socket of this process that has one of `addresses` at either end.
+    """Limits the rate of each socket of this process that has one of `addresses` at either end.
 
-    Accepted connections inherit the limit of their listening socket. Has no effect outside Linux.
+    The kernel spaces the packets evenly. Accepted connections inherit the limit of their listening
+    socket. Has no effect outside Linux.
     """
     for entry in psutil.Process().net_connections("tcp") if host.IS_LINUX else ():
         ends = filter(None, (entry.laddr, entry.raddr))

@@ -18,14 +18,14 @@ from lasgd.system import host
 _PLAIN_WORD = re.compile(r"[\w+=:./-][\w@+=:,./-]*")
 """A word that sh, cmd.exe and PowerShell all leave as it is."""
 _SPECIAL_IN_DOUBLE_QUOTES = re.compile(r'["$`!%\n]|\\\\|\\$')
-"""What any of them interprets between double quotes."""
+"""The characters that sh, cmd.exe or PowerShell interpret between double quotes."""
 
 
 def quote_command(words: Iterable[str]) -> str:
     """Returns a command line that sh, cmd.exe and PowerShell all split into `words`.
 
-    The user may paste it on another system. For the rare word that no notation protects in all
-    three, it uses that of sh, or on Windows that of PowerShell.
+    The user may paste the command on another system. A rare word has no quoting that works in all
+    three shells. Such a word is quoted for sh, or on Windows for PowerShell.
     """
     return " ".join(map(_quote, words))
 
@@ -66,7 +66,7 @@ def line_break(stream: TextIO) -> str:
 
 
 def read_input() -> Iterator[bytes]:
-    """Yields the standard input as it arrives. It ends if the command runs in the background."""
+    """Yields the standard input as it arrives. Stops if the command runs in the background."""
     if sys.platform != "win32":
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTIN})  # it would suspend the command
     with contextlib.suppress(OSError):

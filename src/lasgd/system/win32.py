@@ -1,6 +1,7 @@
-"""The calls of the Windows API that this package needs. It can be imported only on Windows.
+"""The calls of the Windows API that this package needs.
 
-They come from pywin32, whose errors are converted to OSError.
+This module can be imported only on Windows. The calls come from pywin32, whose errors are converted
+to OSError.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Job:
     """A process and all its descendants. Windows kills them when this process exits."""
 
     def __init__(self, pid: int):
-        """The process must not have started any other yet. Raises OSError."""
+        """Puts the process `pid`, which must have no children yet, in a new job. Raises OSError."""
         with _os_errors():
             self._handle = win32job.CreateJobObject(None, "")
             kind = win32job.JobObjectExtendedLimitInformation
@@ -78,13 +79,13 @@ class Semaphores:
             self._handles = [win32event.CreateSemaphore(None, 0, 2**30, name) for name in names]
 
     def wait_any(self) -> int:
-        """Blocks until one is released, and returns its index."""
+        """Blocks until a semaphore is released, and returns its index."""
         result = win32event.WaitForMultipleObjects(self._handles, False, win32event.INFINITE)
         return result - win32event.WAIT_OBJECT_0
 
 
 def release(name: str) -> bool:
-    """Releases one of another process's `Semaphores`. Returns False if there is no such one."""
+    """Releases one of another process's `Semaphores`. Returns False if `name` does not exist."""
     semaphore_modify_state = 2
     try:
         win32event.ReleaseSemaphore(
@@ -96,7 +97,7 @@ def release(name: str) -> bool:
 
 
 def try_lock(descriptor: int, is_shared: bool) -> bool:
-    """Locks the first byte of a file. Returns False if another descriptor holds it."""
+    """Locks the first byte of a file. Returns False if another descriptor holds the lock."""
     flags = win32con.LOCKFILE_FAIL_IMMEDIATELY
     if not is_shared:
         flags |= win32con.LOCKFILE_EXCLUSIVE_LOCK

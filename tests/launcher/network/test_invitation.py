@@ -111,7 +111,7 @@ def test_an_invitation_does_not_stay_in_the_list_of_processes():
 @pytest.mark.posix
 @pytest.mark.parametrize("option", ["--join", "--invitation-file"])
 def test_the_invitation_file_of_another_user_is_refused(capsys, monkeypatch, tmp_path, option):
-    files.write(tmp_path / "file", TEXT)
+    files.write_private(tmp_path / "file", TEXT)
     if os.getuid() == 0:
         os.chown(tmp_path / "file", 12345, -1)
     else:
@@ -317,7 +317,7 @@ def test_only_a_terminal_gets_the_invitation_and_its_file_is_private(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
     with host():
         [file] = (tmp_path / "cache" / "lasgd").iterdir()
-    invitation = files.read(file, 1000)  # raises if another user has access
+    invitation = files.read_private(file, 1000)  # raises if another user has access
     output = capsys.readouterr().out
     assert (invitation.strip() in output) == is_terminal
     assert (quote_command(["join", str(file)]) in output) != is_terminal

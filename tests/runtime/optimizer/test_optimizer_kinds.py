@@ -88,8 +88,7 @@ def error_with_lasgd(pair, before_step=lambda step: None) -> tuple[float, int]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "steps", "max_ratio"),
-    # One seed and a shortened run, so the tolerances are wider than those of
-    # benchmarks/accuracy/optimizers.py.
+    # One seed and a shortened run, so the tolerances are wide.
     [
         ("bfloat16 parameters, AdamW", 200, 1.0),
         ("rare head, AdamW", 600, 1.05),
@@ -182,7 +181,8 @@ def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_the
         [1.8, 1.65, 1.0]
     )
     assert caplog.messages == [
-        "lasgd on 2 ranks: each steps SGD with lr x 1, momentum 0.9 -> 0.5, outer momentum 0.8; "
+        "lasgd on 2 ranks: each rank steps SGD with lr x 1, momentum 0.9 -> 0.5, "
+        "outer momentum 0.8; "
         "AdamW with lr x 0.454, betas (0.9, 0.999) -> (0.5, 0.999), weight_decay 0.01 -> 0.007711, "
         "outer momentum 0.65; RMSprop with lr x 1.3, outer momentum 0. Pass adapt_steps=False to "
         "use your values unchanged"

@@ -15,7 +15,7 @@ Averaging a pair is atomic: both ranks correct by the same m and keep the local 
 meanwhile, as in lasgd.py. It cannot deadlock: an active rank waits only for the passive rank that
 it contacted, and a passive rank never initiates and serves one rank at a time.
 
-Differences from the paper: both ranks send once the passive one is free, which takes half the time
+Differences from the paper: both ranks send once the passive rank is free, which takes half the time
 of sending the replica with the request; exchanges follow the median rank's step time instead of
 each rank's own steps; any optimizer may be used; the run ends with an exact average after the last
 exchange.
@@ -63,7 +63,7 @@ class GossipHandshakeTag(IntEnum):
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Takes local steps without blocking, and applies the pending corrections after each."""
+    """Takes local steps without blocking, and applies the pending corrections after each step."""
     replica.hand_over_all()
     while run_state.end is None:
         yield ComputeGradient()

@@ -1,4 +1,4 @@
-"""Local SGD: H local steps, then every rank waits for the exact average of all.
+"""Local SGD: H local steps, then every rank waits for the exact average of all replicas.
 
 Source: S. U. Stich, "Local SGD Converges Fast and Communicates Little" (2019), arXiv 1805.09767,
 algorithm 1.

@@ -35,7 +35,7 @@ from lasgd.core.subroutines import final_average
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Takes local steps without blocking, and applies the pending corrections after each."""
+    """Takes local steps without blocking, and applies the pending corrections after each step."""
     replica.hand_over_all()
     while run_state.end is None:
         yield ComputeGradient()

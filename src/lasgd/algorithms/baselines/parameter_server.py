@@ -87,7 +87,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
 
 def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Runs the server on rank 0: applies each pushed update, and replies with its model."""
+    """Runs the server on rank 0: applies each pushed update, and replies with the new model."""
     if replica.counters.rank != SERVER:
         return
     initial = yield Receive(SERVER, until_end=True)

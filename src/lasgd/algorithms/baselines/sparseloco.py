@@ -140,7 +140,7 @@ class TopKCodec:
     """
 
     def __init__(self, size: int, buffers: int, top_k: int):
-        """The last `buffers` of the `size` values are not compressed."""
+        """Creates a codec for `size` values, of which the last `buffers` are not compressed."""
         self._size = size - buffers
         self._blocks = math.ceil(self._size / BLOCK)
         self._k = min(top_k, self._size)

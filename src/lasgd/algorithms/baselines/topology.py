@@ -4,10 +4,12 @@
     complete      all other ranks
     exponential   the ranks at distances 1, 2, 4, ...
 
-For d_psgd and ad_psgd the graph is undirected. W is symmetric and doubly stochastic (rows and
-columns sum to 1), so mixing x <- W x keeps the mean. Because the graph is connected, mixing brings
-all ranks to the mean, at the rate of W's second eigenvalue. For sgp and osgp the graph is directed.
-Every rank divides its weight equally between itself and its targets, so the columns of P sum to 1.
+For d_psgd and ad_psgd the graph is undirected. The mixing matrix W is symmetric and doubly
+stochastic (rows and columns sum to 1), so mixing x <- W x keeps the mean. Because the graph is
+connected, mixing brings all ranks to the mean, at the rate of W's second eigenvalue.
+
+For sgp and osgp the graph is directed. Every rank divides its weight equally between itself and its
+targets, so the columns of the mixing matrix P sum to 1.
 """
 
 from __future__ import annotations

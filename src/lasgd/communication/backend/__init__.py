@@ -3,7 +3,8 @@
     rank_environment   what the launcher tells each rank
     initialization     connects the ranks, and creates each process group and its store
     process_group      the methods that torch.distributed calls, which run in order
-    collectives        the algorithms of those methods
+    collectives        the algorithms of the collectives
 
-All modules but the first need a build of PyTorch with torch.distributed.
+`initialization` and `process_group` can be imported only with a build of PyTorch that has
+torch.distributed.
 """

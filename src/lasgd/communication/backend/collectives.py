@@ -2,6 +2,8 @@
 
 Ranks send directly to each other, and not around a ring. In an all-reduce and in a broadcast, only
 one rank of each machine uses the network. Every function blocks, and may raise PeerError.
+
+Each collective sends and receives its tensors through an `Operation`.
 """
 
 from __future__ import annotations
@@ -21,18 +23,14 @@ from lasgd.communication.backend.rank_environment import Launch
 from lasgd.communication.network.messenger import Messenger
 from lasgd.communication.transport.p2p import as_bytes
 
-# Sends and receives the tensors of one collective.
-#
-# The messages between two ranks keep their order. Each ends with a checksum of the collective's
-# name and number, and of the tensor's dtype and size, so ranks that disagree get an error.
-
-
 CHECKSUM_BYTES = 4
 END_CHANNEL = "end"
-"""The last message of a process has this channel. A closed connection could also be an outage."""
+"""The channel on which a process announces its exit. A closed connection does not prove an exit,
+because an outage closes connections too."""
 POLL_INTERVAL_S = 0.5
 LAUNCHER_LEAD_S = 5.0
-"""A rank waits this much longer for a silent one than its launcher, which knows the cause."""
+"""How much longer than its launcher a rank waits for a silent peer. The launcher should report the
+failure first, because it knows the cause."""
 
 
 class Members(NamedTuple):
@@ -48,11 +46,17 @@ class Members(NamedTuple):
     timeout_s: float
     """The program's timeout for a collective."""
     ended: set[str]
-    """The `names` of the ranks whose processes are known to have ended. All groups share it."""
+    """The `names` of the ranks whose processes are known to have ended. All groups share this
+    set."""
 
 
 class Operation:
-    """One rank's part in one collective. Peers are given by their ranks in the group."""
+    """Sends and receives one rank's tensors in one collective.
+
+    Peers are given by their ranks in the group. The messages between two ranks keep their order.
+    Each message ends with a checksum of the collective's name and number and of the tensor's dtype.
+    The receiver checks the checksum and the size, so ranks that disagree get an error.
+    """
 
     def __init__(self, members: Members, name: str, key: str = ""):
         """`name` must be equal on all ranks. Operations with the same `key` must not overlap."""
@@ -94,7 +98,7 @@ class Operation:
         )
 
     def wait_into(self, peer: int, tensor: Tensor) -> None:
-        """Overwrites `tensor` with the next one from `peer`."""
+        """Overwrites `tensor` with the next tensor from `peer`."""
         # As with PyTorch's backends, autograd must not count this as a modification.
         tensor.data.copy_(self.wait_tensor(peer, tensor))
 
@@ -118,7 +122,7 @@ class Operation:
         while not (result := poll(POLL_INTERVAL_S)):
             if name in members.ended:
                 raise self._error(peer, "has ended without calling it. All ranks must call it")
-            # One more poll follows, for a message that has arrived just before this one.
+            # One more poll follows, for a message that has arrived just before the exit notice.
             if members.messenger.wait_receive(END_CHANNEL, "", 0, source=name) is not None:
                 members.ended.add(name)
             link = members.messenger.link(name)
@@ -135,7 +139,7 @@ class Operation:
 
 
 MAX_UNSHARDED_BYTES = 2**12
-"""A larger tensor is reduced in shards, which takes two hops but fewer bytes."""
+"""A tensor above this size is reduced in shards, which takes two hops but fewer bytes."""
 
 REDUCTIONS = {
     "SUM": torch.add,
@@ -162,7 +166,7 @@ def all_reduce(operation: Operation, tensors: Sequence[Tensor], reduction: str) 
 
 
 def barrier(operation: Operation, _: Sequence[Tensor]) -> None:
-    """Returns when all ranks have called it."""
+    """Returns when all ranks have reached the barrier."""
     all_reduce(operation, [torch.empty(0, device="cpu")], "SUM")
 
 
@@ -182,7 +186,7 @@ def _all_reduce_among(
 
 
 def broadcast(operation: Operation, tensors: Sequence[Tensor], root: int) -> None:
-    """Gives each tensor its value on `root`."""
+    """Overwrites each tensor with the value that it has on the rank `root`."""
     (leader, *followers), leaders = _find_nodes(operation, root)
     for tensor in tensors:
         if operation.rank == root:

@@ -1,4 +1,8 @@
-"""Connects the ranks of a program, and chooses the backend of each of its process groups."""
+"""Connects the ranks of a program, and creates its store and its process groups.
+
+A group that spans machines uses lasgd's encrypted connections. A group within one machine uses
+PyTorch's own backends.
+"""
 
 from __future__ import annotations
 
@@ -24,17 +28,15 @@ from lasgd.communication.network.secret import Secret
 from lasgd.communication.network.store_client import StoreClient
 from lasgd.communication.transport.selection import create_messenger
 
-# The store of a program's process groups, which the first machine's launcher serves.
-
-
 _BACKEND_KEY = re.compile("//(cpu|cuda|xpu)//")
 """PyTorch gives this prefix to the keys with which Gloo or NCCL open their own connections."""
 
 
 class EncryptedStore(dist.Store):
-    """A `torch.distributed.Store` whose methods raise DistStoreError after its timeout.
+    """The store of a program's process groups, which the first machine's launcher serves.
 
-    Keep a Python reference to it for as long as C++ code may use it.
+    Its methods raise DistStoreError after its timeout. Keep a Python reference to the store for as
+    long as C++ code may use it.
     """
 
     timeout: timedelta
@@ -58,11 +60,11 @@ class EncryptedStore(dist.Store):
         return int(self._request("add", key, str(value)))
 
     def compare_set(self, key: str, expected_value: str, desired_value: str) -> bytes:
-        """Replaces the key's value if it is the expected one, and returns the resulting value."""
+        """Replaces the key's value if it is `expected_value`, and returns the resulting value."""
         return self._request("swap", key, expected_value, desired_value)
 
     def delete_key(self, key: str) -> bool:
-        """Deletes the key, and returns whether it has existed."""
+        """Deletes the key, and returns whether it existed."""
         return self._request("delete", key) == b"1"
 
     def check(self, keys: Sequence[str]) -> bool:
@@ -94,13 +96,19 @@ class EncryptedStore(dist.Store):
 
 
 class GroupFactory:
-    """The connections of one call of `init_process_group`. They last until the process exits."""
+    """Creates the process groups that follow one call of `init_process_group`.
+
+    The connections between the ranks last until the process exits.
+    """
 
     def __init__(self, launch: Launch, own_backend: str | None, timeout: timedelta):
-        """Waits for all ranks, and registers the backend. `own_backend` is the program's choice."""
+        """Waits for all ranks, and registers lasgd's backend with PyTorch.
+
+        `own_backend` is the backend that the program has asked for.
+        """
         secret = Secret(os.environ["LASGD_SECRET"])
         client = StoreClient(launch.relay, secret)
-        # A command may initialize several times, also in one process after the other.
+        # A command may initialize several times, in one process or in successive processes.
         counters = EncryptedStore(client, str(launch.attempt), timeout)
         self._prefix = f"{launch.attempt}-{counters.add(str(launch.rank), 1)}"
         self.store = EncryptedStore(client, self._prefix, timeout)

@@ -1,17 +1,15 @@
-"""The process group of ranks on several machines.
+"""The process group of ranks on several machines, and the handles of its collectives.
 
-Its methods have the names and arguments with which PyTorch calls them, so most take a list with a
-single tensor. Those of 2.13 have aliases for earlier versions.
+`EncryptedProcessGroup` creates a `Work` for each collective, and a `WorkQueue` runs these in order.
 """
 
+# ruff: noqa: D102  PyTorch documents these methods
+# pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
 from __future__ import annotations
 
 import os
 import sys
 import threading
-
-# ruff: noqa: D102  PyTorch documents these methods
-# pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -25,13 +23,11 @@ from lasgd.common.devices import wait_device
 from lasgd.communication.backend import collectives
 from lasgd.communication.backend.collectives import Members, Operation
 
-# Runs the collectives of a process group in order, and hands their outcomes to PyTorch.
-
 
 class _Future(torch.futures.Future):
-    """Calls its callbacks on the thread that adds them, as the futures of NCCL do.
+    """A future that calls each callback on the thread that adds it, as the futures of NCCL do.
 
-    Those of PowerSGD begin further collectives, whose order must be equal on all ranks.
+    The callbacks of PowerSGD begin further collectives, whose order must be equal on all ranks.
     """
 
     def then(self, callback: Callable) -> torch.futures.Future:
@@ -68,7 +64,7 @@ class Work(dist.Work):
         self._completed.set()
 
     def wait(self, timeout: timedelta = timedelta()) -> bool:
-        """Waits for the collective. Without a `timeout`, only that of its group applies."""
+        """Waits for the collective. Without a `timeout`, only the group's timeout applies."""
         if not self._completed.wait(timeout.total_seconds() or None):
             raise dist.DistError(f"the collective has not completed within {timeout}")
         self.result()
@@ -94,14 +90,14 @@ class Work(dist.Work):
 
 
 class WorkQueue:
-    """Runs one `Work` after the other. It has a thread only while some are pending."""
+    """Runs one `Work` after the other. The queue has a thread only while work is pending."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._pending: deque[Work] = deque()  # the first is running
 
     def submit(self, work: Work, is_async: bool) -> None:
-        """Queues `work`, or runs it at once if it is synchronous and no other one is pending."""
+        """Queues `work`, or runs it at once if it is synchronous and the queue is empty."""
         with self._lock:
             if is_async or self._pending:
                 self._pending.append(work)
@@ -125,7 +121,11 @@ Tensors = Sequence[Tensor]
 
 
 class EncryptedProcessGroup(dist.ProcessGroup):
-    """Collectives on dense tensors of any device, which are copied through the host's memory."""
+    """Collectives on dense tensors of any device, which are copied through the host's memory.
+
+    The methods have the names and arguments with which PyTorch calls them, so most take a list with
+    a single tensor. The names of PyTorch 2.13 have aliases for earlier versions.
+    """
 
     group_name = ""  # the base class keeps this in a C++ backend, of which this class has none
 
@@ -240,7 +240,7 @@ class EncryptedProcessGroup(dist.ProcessGroup):
         return work
 
     def _per_rank(self, lists: Sequence[Tensors]) -> Tensors:
-        """Returns the only one of `lists`, or no tensors on a rank that passes none."""
+        """Returns the single list in `lists`, or an empty list if this rank has passed none."""
         if lists and len(lists[0]) != self.size():
             raise ValueError(f"expected a list of {self.size()} tensors, got {len(lists[0])}")
         return lists[0] if lists else []

@@ -10,7 +10,7 @@ LAUNCH_VARIABLE = "LASGD_LAUNCH"
 
 
 class Launch(msgspec.Struct, frozen=True):
-    """The settings of one rank."""
+    """The settings that `lasgd run` passes to one rank."""
 
     run_id: str
     """The launcher's TORCHELASTIC_RUN_ID."""

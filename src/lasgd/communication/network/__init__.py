@@ -10,9 +10,9 @@ One server, on the only port that must be reachable, hosts the key-value store a
 Tensors travel as messages between processes:
 
     messenger             sends messages by name, directly or through the relay
-    message_stream        splits messages into packets, and repeats those that are lost
+    message_stream        splits messages into packets, and resends lost packets
     congestion            limits the bytes in flight
 
-Both use `secret` and `authentication` to admit only the processes of the run. `connection`,
-`sockets` and `interfaces` are helpers for connections and addresses.
+The server and the messengers use `secret` and `authentication` to admit only the processes of the
+run. `connection`, `sockets` and `interfaces` are helpers for connections and addresses.
 """

@@ -3,7 +3,8 @@
 An unauthenticated client holds a file descriptor until its handshake times out, so a flood could
 exhaust the descriptors that a rank needs for checkpoints. New connections from an address are
 therefore dropped while it has too many pending handshakes. If several addresses flood at once, the
-oldest handshakes of the busiest one are closed, so that a machine with the secret can always join.
+oldest handshakes of the busiest address are closed, so that a machine with the secret can always
+join.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ MAX_PENDING_HANDSHAKES = 256
 """Number of pending handshakes from all addresses above which the oldest ones are closed."""
 POLL_INTERVAL_S = 0.5
 RECENT_DISCONNECT_S = 1.5
-"""For this long after a connection has closed, the others are probed to find out which it was."""
+"""How long all connections are probed after a disconnect, to find out which connection has
+closed."""
 CURVE_BYTES = 64
 """An upper bound on the bytes that CURVE encryption adds to a ZeroMQ frame."""
 
@@ -62,7 +64,10 @@ class _HandshakeLimiter:
         self.disconnected_s = -math.inf
 
     def update(self, authenticated_source: str | None) -> None:
-        """Updates the blocked addresses, given that of a client that has just authenticated."""
+        """Updates the blocked addresses.
+
+        `authenticated_source` is the address of a client that has just authenticated, if any.
+        """
         for monitor in self.listeners:
             while monitor.poll(0):
                 self._record_event(parse_monitor_message(monitor.recv_multipart()))
@@ -113,7 +118,7 @@ class _HandshakeLimiter:
 class CurveAuthenticator:
     """Authenticates the clients of a ZeroMQ context's listening sockets.
 
-    It runs on a thread that ends with the context.
+    The authenticator runs on a thread that ends with the context.
     """
 
     def __init__(self, context: zmq.Context, secret: Secret):
@@ -133,7 +138,7 @@ class CurveAuthenticator:
     def bind(self, server: zmq.Socket, listener: socket.socket, max_frame_bytes: int) -> None:
         """Binds the ROUTER socket `server` with authentication required.
 
-        It takes ownership of the TCP `listener`.
+        Takes ownership of the TCP `listener`.
         """
         configure_socket(server, max_frame_bytes)
         for option, value in (
@@ -207,7 +212,7 @@ class CurveAuthenticator:
 def send_routed(server: zmq.Socket, frames: Sequence[Any]) -> bool:
     """Sends a message over the connection `frames[0]`, unless its queue is full.
 
-    Returns False if it is closed.
+    Returns False if the connection is closed.
     """
     try:
         # The frames are copied. pyzmq sets up zero-copy sending on first use, and if two threads

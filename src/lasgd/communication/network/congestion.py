@@ -18,7 +18,7 @@ import math
 MIN_WINDOW_BYTES = 2**12
 INITIAL_WINDOW_BYTES = 2**15
 MAX_WINDOW_BYTES = 2**24
-"""It also bounds what the relay holds for a pair of processes."""
+"""The largest window, which also bounds the bytes that the relay holds for a pair of processes."""
 TARGET_DELAY_S = 0.4
 """The accepted queueing delay, in addition to one round trip. It includes TCP's own pacing and
 retransmissions, so a lower target leaves the link idle."""
@@ -26,7 +26,7 @@ DRAIN_INTERVAL_S = 10.0
 """A long transfer pauses this often for one round trip, so that its own queue never counts as the
 minimum delay."""
 DELAY_HISTORY_S = DRAIN_INTERVAL_S + 1
-"""Delays are remembered for long enough to include one such pause."""
+"""How long delays are remembered. The period includes one of the pauses that drain the queue."""
 RATE_WINDOW_S = 5.0
 ROUND_TRIP_SMOOTHING = 0.125
 """The weight of a new sample in the moving average of the round trip, as in TCP (RFC 6298)."""
@@ -96,7 +96,7 @@ class CongestionWindow:
         self.change_path()
 
     def change_path(self) -> None:
-        """Forgets the measured delays."""
+        """Forgets the measured delays, because the route has changed."""
         self.round_trips = RecentRange(DELAY_HISTORY_S)
         self._delays = RecentRange(DELAY_HISTORY_S)
 
@@ -127,7 +127,10 @@ class CongestionWindow:
         self._queueing_s = one_way_s - self._delays.min
 
     def acknowledge(self, n_bytes: int, is_limiting: bool) -> None:
-        """Records the arrival of `n_bytes`. The window grows only if it `is_limiting`."""
+        """Adjusts the window after the peer has acknowledged `n_bytes`.
+
+        The window grows only if `is_limiting`, which means that the window limits the sender.
+        """
         base_s = self.round_trips.min
         target_s = min(TARGET_DELAY_S + base_s, self._max_queueing_s)
         gain = (target_s - self._queueing_s) / (base_s + self._queueing_s + 1e-3)

@@ -1,4 +1,9 @@
-"""An encrypted outgoing ZeroMQ connection that is re-established whenever it breaks."""
+"""Encrypted outgoing ZeroMQ connections, which are re-established whenever they break.
+
+A machine that joins a run can reach the first machine through the SOCKS5 proxy in ALL_PROXY. Only
+connections to the lighthouse take the proxy. A peer that cannot be reached without the proxy gets
+its packets through the relay.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +19,9 @@ from lasgd.communication.network import authentication
 from lasgd.communication.network.secret import Secret
 from lasgd.communication.network.sockets import format_address
 
-# Lets a machine that joins a run reach the first one through the SOCKS5 proxy in ALL_PROXY.
-#
-# Only connections to the lighthouse take the proxy. A peer that cannot be reached without it gets
-# its packets through the relay.
-
-
 PROXIED_ADDRESS = "LASGD_PROXIED_ADDRESS"
 """The environment variable with the one `HOST:PORT` that is reached through the proxy."""
-DEFAULT_PORT = 1080
+DEFAULT_PROXY_PORT = 1080
 
 
 def use_proxy_for(address: str) -> None:
@@ -53,7 +52,7 @@ def _configured_proxy() -> str:
         url = urllib.parse.urlsplit(text)
         # The released builds of ZeroMQ cannot authenticate to a proxy.
         if url.hostname and not url.username:
-            return format_address(url.hostname, url.port or DEFAULT_PORT)
+            return format_address(url.hostname, url.port or DEFAULT_PROXY_PORT)
     raise ConfigurationError(
         "ALL_PROXY should be socks5://HOST:PORT, without a user name or a password. Correct it, or "
         "unset it to connect directly"
@@ -63,7 +62,7 @@ def _configured_proxy() -> str:
 class ClientConnection:
     """A DEALER `socket` that connects to `address` (`host:port`) in the background.
 
-    One thread uses it at a time.
+    Only one thread may use the connection at a time.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Selects the IP address at which other ranks reach this host.
+"""Selects the IP address at which other ranks reach this host, and identifies the host.
 
 Gloo resolves the host name by default, which is unreliable: on Debian it maps to 127.0.1.1. This
 module uses the routing table instead. Each rank listens on the source address of its route to the
@@ -29,7 +29,7 @@ def configured_interface() -> str | None:
 
 
 def local_address(remote_host: str, interface: str | None = None) -> str:
-    """Returns this host's IP address on `interface`, or else that of its route to `remote_host`.
+    """Returns this host's IP address on `interface`, or else on its route to `remote_host`.
 
     An empty `remote_host` selects the default route, or loopback if there is none. IPv4 is
     preferred, so that all ranks use the same address family. Raises PeerError if there is no such
@@ -122,17 +122,16 @@ def is_loopback(address: str) -> bool:
         raise PeerError(f"a rank advertised {address[:80]!r}, which is not an IP address") from None
 
 
-# Identifies the processes that share a loopback interface, and so need no encryption.
-
-
 def machine_id(ip_address: str) -> str:
-    """Returns an ID that is equal for processes with one machine, network namespace and address.
+    """Returns an ID that is equal for processes that share a loopback interface and `ip_address`.
 
-    Its basis is a random value, because host names and addresses behind NAT repeat. A cloned disk
-    or a restored snapshot can repeat that value too, so the address is part of the ID. Ranks with
-    equal IDs thus have equal addresses, and then Gloo connects over loopback. If they are on
-    different machines after all, they fail to connect, but they never send unencrypted data over a
-    network.
+    Processes with equal IDs need no encryption between them.
+
+    The ID is based on a random value from the kernel, because host names and addresses behind NAT
+    repeat. A cloned disk or a restored snapshot can repeat that value too, so the address is part
+    of the ID. Ranks with equal IDs thus have equal addresses, and then Gloo connects over loopback.
+    If they are on different machines after all, they fail to connect, but they never send
+    unencrypted data over a network.
 
     On a system without such a value, every call returns another ID, so all traffic is encrypted.
     """

@@ -1,4 +1,4 @@
-"""The server side of the key-value store, in which processes leave values for later ones."""
+"""The server side of the key-value store, in which processes leave values for each other."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 
 MAX_KEY_BYTES = 1024
 MAX_TOTAL_BYTES = 2**28
-"""Maximum size of all values. Each key counts with its maximum size."""
+"""Maximum total size of all keys and values. Each key counts as `MAX_KEY_BYTES`."""
 MAX_WAITERS = 2**16
 """Maximum number of requests that wait for a key. The oldest ones are dropped."""
 

@@ -1,11 +1,11 @@
 """Reliable, prioritized messages to and from one peer, over connections that may be replaced.
 
-It performs no I/O.
+This module performs no I/O.
 
-A message is cut into numbered chunks, and each packet carries at most one. TCP loses data only when
-a connection breaks or the route changes. The receiver then sees a gap in the numbers, and the
-sender repeats all unacknowledged chunks (go-back-N). No timer causes a retransmission, so a slow
-receiver is never sent anything twice. An acknowledgement waits for the next packet in its
+A message is cut into numbered chunks, and each packet carries at most one chunk. TCP loses data
+only when a connection breaks or the route changes. The receiver then sees a gap in the numbers, and
+the sender repeats all unacknowledged chunks (go-back-N). No timer causes a retransmission, so a
+slow receiver is never sent anything twice. An acknowledgement waits for the next packet in its
 direction, unless the sender asks for a reply.
 """
 
@@ -27,17 +27,17 @@ from lasgd.communication.network.congestion import CongestionWindow, RateMeter
 MIN_CHUNK_BYTES = 2**11
 MAX_CHUNK_BYTES = 2**20
 PACING_INTERVAL_S = 0.02
-"""A stream with a limited rate sends one chunk in this time."""
+"""The interval between the chunks of a stream whose rate is limited."""
 MAX_ROUND_TRIP_S = 30.0
-"""Timeouts grow with the round trip, which the peer helps to measure. This limit keeps it from
-disabling them."""
+"""The upper limit of a measured round trip. Timeouts grow with the round trip, which the peer helps
+to measure, so without a limit the peer could disable them."""
 MESSAGE_OVERHEAD_BYTES = 2**10
 """An upper bound on the memory that a received message needs besides its content, its channel and
 its key."""
 
 
 class Priority(IntEnum):
-    """The queue of a message.
+    """The send queue that a message takes.
 
     CONTROL overtakes NORMAL. Each queue keeps its order.
     """
@@ -55,7 +55,7 @@ class _Header(NamedTuple):
     one_way: int
     # the square root, which fits into 16 bits, of the bytes per second that arrive from the peer
     rate_root: float
-    attempt: int  # how often the sender has gone back, plus 1; modulo 256
+    attempt: int  # how often the sender has begun to retransmit, plus 1; modulo 256
     gap: int  # `attempt` of the latest packet that came after a gap
     flags: int
 
@@ -132,7 +132,7 @@ class OutgoingMessage:
 class MessageStream:
     """Turns messages for one peer into packets, and that peer's packets into messages.
 
-    One thread uses it at a time.
+    Only one thread may use the stream at a time.
     """
 
     def __init__(self, peer: str):
@@ -140,8 +140,7 @@ class MessageStream:
         self.window = CongestionWindow()
         self.queues: list[deque[OutgoingMessage]] = [deque() for _ in Priority]
         self.progress_s = 0.0
-        """When the peer last acknowledged data, sent some, or reported that it was receiving some.
-        """
+        """When the peer last acknowledged data, sent data, or reported that it was receiving."""
         self.received_s = 0.0
         """When data last arrived from the peer."""
         self.bytes_per_s = 0.0
@@ -205,7 +204,7 @@ class MessageStream:
         self.window.limit_queueing(max_s)
 
     def change_path(self) -> None:
-        """Learns that the following packets take another route."""
+        """Resets the measured delays, because the following packets take another route."""
         self.window.change_path()
 
     def flush(self) -> None:
@@ -215,7 +214,7 @@ class MessageStream:
     def cancel(self, channel: str) -> None:
         """Removes the messages of `channel` from the send queues.
 
-        The peer discards one that is partly sent.
+        The peer discards a message that is partly sent.
         """
         for queue in self.queues:
             for message in queue:
@@ -335,15 +334,15 @@ class MessageStream:
         description = packet[begin : begin + length]
         parts = [part for part in (packet[begin + length :], *parts) if len(part)]
         n_bytes = sum(map(len, parts))
-        # Short chunks say little about the rate. Those of rounds count nevertheless, because on a
-        # thin uplink all data is short.
+        # Short chunks say little about the rate. The chunks of averaging rounds count
+        # nevertheless, because on a slow uplink all chunks are short.
         is_data = priority == Priority.NORMAL or n_bytes >= MIN_CHUNK_BYTES
         data_bytes = n_bytes if is_data else 0
         self.arrivals.add(data_bytes, one_way_s, now_s)
         return self._assemble(priority, description, parts, n_bytes)
 
     def _measure(self, header: _Header, now_s: float) -> float:
-        """Records the delays and the rate that a header reveals. Returns its own one-way delay."""
+        """Records the delays and the rate in a header. Returns the packet's one-way delay."""
         self._one_way = _wrap(round(now_s / _TICK_S) - header.sent)
         if header.flags & _HAS_ONE_WAY:
             # In the sum of the two directions, the offset between the clocks cancels.
@@ -372,7 +371,10 @@ class MessageStream:
     def _assemble(
         self, priority: int, description: bytes, parts: list[Any], n_bytes: int
     ) -> Message | None:
-        """Adds a chunk to the message of its priority. A chunk with a `description` begins one."""
+        """Adds a chunk to the message of its priority, and returns the message if it is complete.
+
+        A chunk with a `description` begins a new message.
+        """
         message, missing = self._incomplete.pop(priority, (None, 0))
         if description:
             fields = _DESCRIPTION.fullmatch(description)
@@ -392,7 +394,7 @@ class MessageStream:
         return None
 
     def _acknowledge(self, header: _Header, now_s: float) -> None:
-        """Releases the chunks that the peer has received, and goes back if it reports a gap."""
+        """Releases the acknowledged chunks, and resends the rest if the peer reports a gap."""
         count = (header.expected - self._oldest) % 2**32
         if count > len(self._in_flight) + len(self._to_repeat):
             count = 0  # the acknowledgement is outdated
@@ -407,7 +409,7 @@ class MessageStream:
                 self._to_repeat.popleft()
         self.window.acknowledge(n_bytes, self._is_limited)
         self._in_flight_bytes -= n_bytes
-        # The peer reports a gap in every packet. Numbering the attempts makes each count once.
+        # The peer reports a gap in every packet. The attempt number makes each gap count once.
         if header.gap == self._attempt:
             self._to_repeat.extendleft(reversed(self._in_flight))
             self._in_flight = deque()

@@ -50,9 +50,11 @@ KEEPALIVE_S = 1.0
 """A peer that is silent for this long is asked for a reply."""
 THIN_BYTES_PER_S = 100e3
 MAX_KEEPALIVE_S = 6.0
-"""Below this rate, the keepalive interval grows in inverse proportion, up to the maximum."""
+"""The longest keepalive interval. On a link that is slower than `THIN_BYTES_PER_S`, the interval
+grows in inverse proportion to the rate."""
 STALE_S = 1.5
-"""A direct connection is avoided if that reply takes this long, plus three round trips."""
+"""A direct connection is avoided if the reply to a keepalive takes this long, plus three round
+trips."""
 MAX_JOINED_BYTES = 2**14
 """Content up to this size is copied into the frame of its header, because each frame costs about 40
 bytes."""
@@ -64,8 +66,8 @@ MAX_PACKETS_PER_POLL = 256
 """Limits the reads from one socket, so that a fast sender cannot delay the acknowledgements."""
 MAX_CLOSED_CHANNELS = 256
 MAX_PEERS = 512
-"""With this many peers, a messenger ignores names that it has not been given, because each may cost
-a socket."""
+"""With this many peers, a messenger ignores names that it has not been given, because each name may
+cost a socket."""
 
 # A route is the relay, this process's connection to the peer, or ZeroMQ's ID of a connection that
 # this process has accepted.
@@ -80,9 +82,10 @@ class Contact(NamedTuple):
     address: OptionalAddress = ""
     """The `host:port` for direct connections, which may be unreachable."""
     host: Label = ""
-    """Its `machine_id`, which is equal for processes that share a loopback interface."""
+    """The messenger's `machine_id`, which is equal for processes that share a loopback
+    interface."""
     gloo_build: Label = ""
-    """The `gloo_build` of its process, which must be equal for processes that use Gloo."""
+    """The `gloo_build` of the messenger's process. Processes that use Gloo need equal builds."""
 
 
 class LinkStatus(NamedTuple):
@@ -101,8 +104,8 @@ class LinkStatus(NamedTuple):
     max_round_trip_s: float = 0.0
     """The longest recent round trip."""
     keepalive_s: float = KEEPALIVE_S
-    """How long the peer may be silent before it is asked for a reply. It is longer on thin links.
-    """
+    """How long the peer may be silent before it is asked for a reply. The interval is longer on
+    slow links."""
 
 
 @dataclass
@@ -113,9 +116,9 @@ class _Peer:
     heard_s: float  # when its latest packet arrived, over any route
     has_answered: bool = False
     connection: ClientConnection | None = None
-    route: bytes = b""  # the one in use, if any
+    route: bytes = b""  # the route in use, if any
     heard_by_route: dict[bytes, float] = field(default_factory=dict)  # only routes that are open
-    sent_by_route: dict[bytes, float] = field(default_factory=dict)  # the latest HELLO
+    sent_by_route: dict[bytes, float] = field(default_factory=dict)  # the time of the latest HELLO
 
 
 class Messenger:
@@ -150,7 +153,7 @@ class Messenger:
             ) from error
         address = announced or sockets.format_address(*listener.getsockname()[:2])
         self.host: str = listener.getsockname()[0]
-        """The IP address on which it listens."""
+        """The IP address on which this messenger listens."""
         machine = machine_id(self.host)
         self.contact = Contact(os.urandom(8).hex(), address, machine, gloo_build)
         self._secret = secret
@@ -158,13 +161,14 @@ class Messenger:
         self._listener = self._context.socket(zmq.ROUTER)
         self.max_keepalive_s = KEEPALIVE_S if interfaces.is_loopback(host) else MAX_KEEPALIVE_S
         self.max_relayed_bytes_per_s = math.inf
-        """The rate of sending to each peer through the relay, which the kernel cannot limit."""
+        """The maximum rate of sending to each peer through the relay. The kernel cannot limit this
+        rate, because all relayed packets share one connection."""
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._authenticator.bind(self._listener, listener, MAX_CHUNK_BYTES)
         self._authenticator.start()
         self._relay_address = relay
         # The relay replaces an announced address that may be somebody else's. Without a relay, or
-        # on an interface that the user has chosen for the ranks, the announced ones are dialed.
+        # on an interface that the user has chosen for the ranks, announced addresses are trusted.
         self._trusts_contacts = not relay or bool(interfaces.configured_interface())
         self._relay: ClientConnection | None = None
         if relay:
@@ -186,7 +190,7 @@ class Messenger:
     def add(self, contact: Contact) -> None:
         """Begins to connect to another messenger.
 
-        With a relay this is optional, because a name is enough.
+        With a relay this call is optional, because a name is enough.
         """
         with self._changed:
             if self._trusts_contacts:
@@ -214,7 +218,7 @@ class Messenger:
     ) -> threading.Event:
         """Queues the byte buffer `data` without blocking.
 
-        It must not change until the returned event is set.
+        The buffer must not change until the returned event is set.
         """
         message = OutgoingMessage(channel, key, memoryview(data))
         with self._changed:
@@ -304,7 +308,7 @@ class Messenger:
     def close(self, flush: bool = True) -> None:
         """Closes all connections.
 
-        With `flush`, first waits while responsive peers receive what is queued.
+        With `flush`, first waits until the responsive peers have received the queued messages.
         """
         with self._changed:
             for peer in self._peers.values():
@@ -327,7 +331,7 @@ class Messenger:
 
     def _keepalive_s(self, peer: _Peer) -> float:
         # Short messages may pass a rate limit in a burst, but rarely in both directions.
-        rate = peer.stream.min_bytes_per_s or 1.0  # a link counts as thin until it is measured
+        rate = peer.stream.min_bytes_per_s or 1.0  # a link counts as slow until it is measured
         return min(self.max_keepalive_s, KEEPALIVE_S * max(1.0, THIN_BYTES_PER_S / rate))
 
     def _is_flushing(self, peer: _Peer) -> bool:
@@ -367,7 +371,7 @@ class Messenger:
                     for source in ready:
                         self._receive_packets(source)
                     self._send_packets(time.perf_counter())
-            except Exception:  # without this thread, the process would be cut off
+            except Exception:  # without this thread, the process could not communicate
                 if not has_logged:
                     logging.getLogger("lasgd").exception(
                         "the messenger's thread continues after an error"
@@ -439,7 +443,10 @@ class Messenger:
     def _open_envelope(
         self, source: zmq.Socket, route: bytes, packet: bytes
     ) -> tuple[_Peer | None, bytes, bytes]:
-        """Returns a packet's sender, or None if it must be dropped, its kind, and its remainder."""
+        """Returns a packet's sender, kind and remainder.
+
+        The sender is None for a packet to drop.
+        """
         if route != _RELAY and packet.startswith(DATA):
             # It carries no names, because an earlier HELLO has identified the connection.
             return self._find_peer(route, source), DATA, packet[len(DATA) :]
@@ -461,7 +468,7 @@ class Messenger:
         return None
 
     def _is_probe_due(self, peer: _Peer, route: bytes, now_s: float) -> bool:
-        """Returns whether to send a HELLO over `route`, because it is new or has been silent."""
+        """Returns whether to send a HELLO over `route`, because the route is new or silent."""
         if self._authenticator.has_disconnected:
             # ZeroMQ does not report which connection has closed, but sending over it fails.
             interval_s = PROBE_AFTER_S
@@ -516,7 +523,7 @@ class Messenger:
             self._poller.register(peer.connection.socket, zmq.POLLIN)
 
     def _maintain_peer_routes(self, peer: _Peer, has_relay: bool, now_s: float) -> None:
-        """Forgets the closed routes to `peer`, chooses one of the others, and probes the rest."""
+        """Forgets the closed routes to `peer`, chooses an open route, and probes the rest."""
         if not has_relay:
             peer.heard_by_route.pop(_RELAY, None)
         is_connected = peer.connection is not None and peer.connection.wait_connected()
@@ -527,7 +534,7 @@ class Messenger:
         open_routes = set(peer.heard_by_route)
         if is_connected:
             open_routes.add(_OUTGOING)
-        # While a direct connection works, the others get only one HELLO, which saves traffic.
+        # While a direct connection works, other routes get only one HELLO, to save traffic.
         is_settled = is_direct and not self._authenticator.has_disconnected
         for route in open_routes - {_RELAY, peer.route}:
             if is_settled and peer.sent_by_route.get(route):
@@ -538,14 +545,14 @@ class Messenger:
     def _select_route(self, peer: _Peer, has_relay: bool, now_s: float) -> bool:
         """Chooses a direct connection that works, or else the relay.
 
-        Returns whether there is such a connection.
+        Returns whether a direct connection works.
         """
         direct = {
             route: heard_s for route, heard_s in peer.heard_by_route.items() if route != _RELAY
         }
         since_s = now_s - self._keepalive_s(peer) - STALE_S - 3 * peer.stream.max_round_trip_s
         # The process with the smaller name keeps a working connection, and the other follows it to
-        # where it was heard last. With both on one, TCP's acknowledgements can travel with data.
+        # where it was heard last. On a shared connection, TCP's ACKs can travel with data.
         if direct.get(peer.route, 0.0) > since_s and self.contact.name < peer.stream.peer:
             route = peer.route
         else:
@@ -565,7 +572,7 @@ class Messenger:
     ) -> None:
         """Hands a packet to ZeroMQ without blocking.
 
-        If that drops it, the peer asks for it again.
+        If ZeroMQ drops the packet, the peer asks for it again.
         """
         if kind == HELLO:
             peer.sent_by_route[route] = now_s
@@ -608,7 +615,7 @@ def _frames(header: bytes, content: bytes, max_frame_bytes: int) -> list[Any]:
 
 
 def _max_unread_bytes() -> int:
-    """Returns how much memory unread messages may take: half of the machine's.
+    """Returns how much memory unread messages may take: half of the machine's memory.
 
     The limit is high, because a single message may hold a whole model.
     """

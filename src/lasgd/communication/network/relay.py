@@ -1,7 +1,7 @@
 """The relay, which forwards packets between processes that cannot connect to each other.
 
 A packet's first frame begins with its kind and the names of its source and its destination. The
-relay stores nothing: the senders limit the bytes in flight, and repeat what is lost. It also
+relay stores nothing: the senders limit the bytes in flight, and resend lost packets. The relay also
 observes which processes are alive, and tells them at which addresses they may dial each other.
 """
 
@@ -23,14 +23,15 @@ NO_NAME = bytes(8)
 
 # The kinds of packets.
 DATA = b"d"  # part of a message stream
-HELLO = b"h"  # the same, preceded by the sender's address
+HELLO = b"h"  # part of a message stream, preceded by the sender's address
 UNREACHABLE = b"u"  # from the relay: the destination of a packet is not connected
 ECHO = b"e"  # from the relay to a silent process, which returns it without running any Python
 
 PROBE_AFTER_S = 0.3
 SLOW_PROBE_AFTER_S = 30.0
-"""A connection that has been silent for this long is tested, to find out if it is closed. The first
-applies just after some connection has closed, because ZeroMQ does not report which."""
+"""The silence after which the relay tests whether a connection is closed. The shorter
+`PROBE_AFTER_S` applies just after any connection has closed, because ZeroMQ does not report which
+connection that was."""
 MAX_CONNECTIONS_PER_NAME = 8
 MAX_NAMES = 2**15
 
@@ -42,7 +43,7 @@ class _Client:
     source: str = ""  # the IP address from which its messenger's packets arrive
     echo_interval_s: float = math.inf
     echo_sent_s: float = 0.0
-    relay_route: bytes = b""  # the connection of its messenger; the others belong to store clients
+    relay_route: bytes = b""  # the connection of its messenger; other routes are store clients
     routes: list[bytes] = field(default_factory=list)  # the most recently used first
 
 
@@ -58,8 +59,9 @@ class Relay:
         """`send(frames)` returns False if the connection `frames[0]` is closed.
 
         `report(event, name)` is called with "alive" after traffic from a process, and may return
-        after how much silence that process gets an ECHO. It is called with "paused" when one comes
-        back, and with "disconnected" when the last connection of a process has closed.
+        the seconds of silence after which that process gets an ECHO. It is called with "paused"
+        when an ECHO comes back, and with "disconnected" when the last connection of a process has
+        closed.
         """
         self._send = send
         self._report = report
@@ -119,9 +121,10 @@ class Relay:
 
 
 def _with_safe_address(packet: bytes, sender: _Client, receiver: _Client) -> bytes:
-    """Returns a HELLO whose address leads nowhere that its sender could not connect to itself.
+    """Rewrites the address in a HELLO, so that the sender cannot direct peers to another host.
 
-    Between two networks, the sender chooses only the port, and the host is where it connects from.
+    Between two networks, the sender chooses only the port, and the host is the IP address from
+    which the sender connects.
     """
     if sender.source == receiver.source:  # they share a machine, or a network behind NAT
         return packet
@@ -130,6 +133,6 @@ def _with_safe_address(packet: bytes, sender: _Client, receiver: _Client) -> byt
     host = ipaddress.ip_address(sender.source or "127.0.0.1")
     host = getattr(host, "ipv4_mapped", None) or host
     address = ""
-    if port.isdigit() and len(port) <= 5 and not host.is_loopback:  # as it is through a tunnel
+    if port.isdigit() and len(port) <= 5 and not host.is_loopback:  # a tunnel looks like loopback
         address = format_address(str(host), int(port))
     return packet[: ENVELOPE.size] + address.encode() + b"\0" + rest

@@ -20,8 +20,8 @@ from lasgd.common.errors import ConfigurationError
 from lasgd.system import files
 
 MIN_LENGTH = 16
-"""Minimum number of characters. Recorded traffic allows offline guessing, so a short password is
-too weak."""
+"""Minimum number of characters in a secret. Recorded traffic allows offline guessing, so a short
+password is too weak."""
 
 MAX_LENGTH = 4096
 
@@ -41,7 +41,7 @@ class Secret:
     def __init__(self, text: str, source: str = "the secret"):
         """Raises ConfigurationError if `text` is too short or too long.
 
-        `source` names its origin in the message.
+        `source` names the secret's origin in the error message.
         """
         text = text.strip()
         if not MIN_LENGTH <= len(text) <= MAX_LENGTH:
@@ -118,7 +118,7 @@ class Secret:
 
     @functools.cached_property
     def _master_key(self) -> bytes:
-        """The key from which all others are derived.
+        """The key from which all other keys are derived.
 
         A passphrase is stretched with scrypt to slow down guessing.
         """
@@ -155,7 +155,7 @@ def private_folder() -> Path:
     """
     for folder in _user_folders():
         with contextlib.suppress(OSError):
-            files.create_folder(folder)
+            files.create_private_folder(folder)
             return folder
     raise ConfigurationError(
         f"cannot create the private folder {_user_folders()[0]}. Set XDG_CACHE_HOME"
@@ -171,8 +171,8 @@ def _read_or_create(path: Path) -> Secret:
 
     Raises OSError unless only the current user can access it.
     """
-    files.create_folder(path.parent)
+    files.create_private_folder(path.parent)
     if not path.exists():
         # Ranks that start together must read the same secret, so the first file stays.
-        files.write(path, secrets.token_hex(32), overwrites=False)
-    return Secret(files.read(path, MAX_LENGTH + 2), str(path))
+        files.write_private(path, secrets.token_hex(32), overwrites=False)
+    return Secret(files.read_private(path, MAX_LENGTH + 2), str(path))

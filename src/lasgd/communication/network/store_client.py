@@ -1,4 +1,8 @@
-"""The client of the authenticated store server."""
+"""The clients of the authenticated store server.
+
+`StoreClient` sends requests to any service of the server. `SharedStore` wraps it with the
+operations of the key-value store.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +35,11 @@ from lasgd.communication.network.store_server import (
 
 RESEND_INTERVAL_S = 1.0
 MAX_RESEND_INTERVAL_S = 8.0
-"""The time after which a request without a reply is sent again, in case its connection was lost. It
-then doubles, up to the maximum."""
+"""The longest interval between resends. A request without a reply is sent again after
+`RESEND_INTERVAL_S`, in case its connection was lost, and the interval then doubles."""
 
 HANDSHAKE_S = 1.5
-"""A new connection gets this long before a second one tests whether the server is listening."""
+"""The time that a new connection may take before the client probes whether the server listens."""
 
 POLL_INTERVAL_MS = 100
 """Interval at which a waiting thread checks whether the client was closed."""
@@ -57,7 +61,7 @@ class StoreClient:
     ):
         """Creates a client for the server at `address` (`host:port`).
 
-        It connects on the first request.
+        The client connects on the first request.
 
         If `waits_for_restart` is False, a request fails early when the server is not listening.
         With the `name` of a messenger, the server counts this client's traffic as a sign of life of
@@ -215,8 +219,8 @@ class StoreClient:
     def _release_connection(self, connection: ClientConnection) -> None:
         """Returns a connection to the pool.
 
-        It is kept even after a timeout, because its handshake may be slow or the server may block
-        new connections.
+        The connection is kept even after a timeout, because its handshake may be slow or the server
+        may block new connections.
         """
         with self._lock:
             self._idle.append(connection)
@@ -239,9 +243,6 @@ def _poll_timeout_ms(remaining_s: float) -> int:
     return max(1, min(POLL_INTERVAL_MS, int(1000 * remaining_s)))
 
 
-# The client side of the key-value store.
-
-
 class SharedStore:
     """A key-value store that is encrypted and authenticated with the run's secret.
 
@@ -259,7 +260,7 @@ class SharedStore:
         self.client.request("set", key.encode(), content, timeout_s=self._timeout_s)
 
     def claim(self, key: str, value: bytes) -> bytes:
-        """Sets the key's value unless it has one, and returns the resulting value."""
+        """Sets the key's value unless the key exists, and returns the resulting value."""
         return self._request("claim", key, value)
 
     def get(self, key: str) -> bytes:

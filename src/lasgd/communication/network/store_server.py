@@ -1,9 +1,9 @@
 """The authenticated server that hosts the key-value store, the relay, and other services.
 
 A request consists of a header, an operation name and arguments. A reply consists of the request ID,
-a status, and the results or an error message. It may be sent long after the request. A client that
-loses its connection resends the request with the same ID, which the server uses to avoid executing
-it twice.
+a status, and the results or an error message. The reply may be sent long after the request. A
+client that loses its connection resends the request with the same ID, which the server uses to
+avoid executing the request twice.
 """
 
 from __future__ import annotations
@@ -86,12 +86,12 @@ def _is_packet(first_frame: bytes) -> bool:
 class StoreService(Protocol):
     """A request handler hosted by a `StoreServer`.
 
-    It runs on the server thread and must never block.
+    A service runs on the server thread and must never block.
     """
 
     operations: Collection[str]
-    """The names of the operations that the service handles. Only the relay's events may be shared
-    with others."""
+    """The names of the operations that the service handles. Several services may share an operation
+    only if it is an event of the relay."""
 
     def handle_request(
         self, operation: str, arguments: list[bytes], reply: ReplyCallback, /
@@ -121,7 +121,7 @@ class _PendingRequest:
 class RequestDispatcher:
     """Passes the messages of clients to the services and the relay, and sends the replies.
 
-    It performs no I/O.
+    The dispatcher performs no I/O.
     """
 
     def __init__(
@@ -203,7 +203,7 @@ class RequestDispatcher:
     def _report(self, event: str, name: bytes) -> float | None:
         """Passes an event of the relay to the services that handle it, as if it were a request.
 
-        Returns the number with which one of them has answered "alive".
+        Returns the number with which a service has answered the event "alive", or None.
         """
         answers: list[bytes] = []
         for service in self._services:
@@ -227,7 +227,7 @@ class RequestDispatcher:
     def _send(self, route: bytes, request_id: bytes, fields: list[bytes]) -> None:
         """Sends a reply to a client.
 
-        ZeroMQ drops it if the client has disconnected or reads too slowly.
+        ZeroMQ drops the reply if the client has disconnected or reads too slowly.
         """
         self._send_frames(split_frames([route, request_id, *fields]))
 
@@ -313,7 +313,7 @@ class StoreServer:
     def _call_guarded(self, action: Callable[[], None]) -> None:
         """Calls `action` and suppresses exceptions to keep the server running.
 
-        The first is printed.
+        The first exception is printed.
         """
         try:
             action()

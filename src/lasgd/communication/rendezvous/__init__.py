@@ -1,15 +1,16 @@
 """Rendezvous and membership: which ranks take part in a run, and what happens when one is lost.
 
 A *generation* is a fixed set of members with its own transport. A static run has one generation. In
-an elastic run, a server called the *lighthouse* forms a new one whenever a rank joins or is lost.
+an elastic run, a server called the *lighthouse* forms a new generation whenever a rank joins or is
+lost.
 
 Read the modules in this order:
 
     group                 `RankGroup`, and the `Rendezvous` interface that supplies its transports
     lighthouse_client     the rank's side of an elastic run
-    membership_service    the lighthouse's side
-    process_table         its records of the processes, and their signs of life
-    membership_messages   the requests and replies between the two
+    membership_service    the lighthouse's side of an elastic run
+    process_table         the lighthouse's records of the processes and their heartbeats
+    membership_messages   the requests and replies between the ranks and the lighthouse
     eviction              how long a rank may be silent, and how it knows that it is still a member
     torchrun              how the ranks of a static run find each other
 

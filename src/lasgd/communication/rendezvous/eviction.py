@@ -1,4 +1,8 @@
-"""Derives from a rank's measured delays how long it may be silent before it is evicted."""
+"""A rank's eviction timeout, and the lease that shows that the rank is still a member.
+
+`EvictionTimeout` derives from the rank's measured delays how long it may be silent.
+`MembershipLease` tells the rank whether the other ranks may have continued without it.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,12 @@ MIN_EVICTION_S = 1.2
 MAX_EVICTION_S = 30.0
 BASE_ROUND_TRIPS = 40.0
 MAX_BASE_S = 7.0
-"""The timeout grows by this many of the shortest round trips, up to this limit, to allow for lost
-packets."""
+"""The limit of the base timeout, which grows by `BASE_ROUND_TRIPS` times the shortest round trip to
+allow for lost packets."""
 PEAK_ROUND_TRIPS = 3.0
 HEARTBEAT_MARGIN_S = 0.6
-"""The timeout is at least this many of the longest recent round trips, plus the margin."""
+"""The eviction timeout is at least this margin plus `PEAK_ROUND_TRIPS` times the longest recent
+round trip."""
 HISTORY_S = 30.0
 
 
@@ -56,9 +61,6 @@ class EvictionTimeout:
         return PEAK_ROUND_TRIPS * self._round_trips.max
 
 
-# Tells a rank whether the other ranks may have continued without it.
-
-
 class MembershipLease:
     """The period after a heartbeat in which the lighthouse does not evict its sender.
 
@@ -69,7 +71,7 @@ class MembershipLease:
     def __init__(self) -> None:
         self._renewed_s = -math.inf
         self._unanswered_s = math.inf  # when the oldest heartbeat without a reply was sent
-        self._expired_s = math.inf  # when it was first found expired
+        self._expired_s = math.inf  # when the lease was first found expired
 
     def record_heartbeat(self, now_s: float) -> None:
         """Records that a heartbeat is being sent."""
@@ -81,9 +83,10 @@ class MembershipLease:
         self._unanswered_s = self._expired_s = math.inf
 
     def has_just_expired(self, now_s: float, timeout_s: float) -> bool:
-        """Returns whether the lease has expired in a pause of this process, for up to `timeout_s`.
+        """Returns whether the lease has just expired because this process was paused.
 
-        If a thread has only held the GIL, the next reply renews it.
+        The result stays True for up to `timeout_s`. If the pause was only a thread that held the
+        GIL, the next reply renews the lease.
         """
         if not -math.inf < self._renewed_s + timeout_s < min(now_s, self._unanswered_s):
             return False

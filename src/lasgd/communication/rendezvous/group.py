@@ -1,4 +1,8 @@
-"""The group of ranks that average together, in static and elastic runs alike."""
+"""The group of ranks that average together, in static and elastic runs alike.
+
+`RankGroup` runs the collectives. Its `Rendezvous` decides which ranks take part, and supplies the
+transport between them. `StaticRendezvous` is the implementation for a fixed set of ranks.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,12 @@ from lasgd.common.protocol import Count, decode_all, encode
 from lasgd.communication.network.messenger import Contact, LinkStatus, Messenger
 from lasgd.communication.transport.base import Rows, Segment, Transport, check_row
 
-# The interface that decides which ranks take part in a run, and its static implementation.
-
 
 class Rendezvous(ABC):
     """Determines the members of each generation, and connects this rank to them.
 
-    A generation is a period in which the members do not change. The defaults are those of a run
-    with a single generation.
+    A generation is a period in which the members do not change. The default methods suit a run with
+    a single generation.
     """
 
     is_elastic = False
@@ -34,7 +36,7 @@ class Rendezvous(ABC):
         self.members = tuple(members)
         self.generation = ""
         """The ID of the generation that this rank connected to most recently. It is empty before
-        the first one."""
+        the first generation."""
         self.is_joining = False
         """Whether this rank was started after training had begun."""
         self.is_change_requested = False
@@ -51,11 +53,10 @@ class Rendezvous(ABC):
         """Whether this rank has given up on the lighthouse, so that it cannot know whether any
         other rank continues the run."""
         self.messenger: Messenger | None = None
-        """In an elastic run, this process's connections to the others, which outlive a generation.
-        """
+        """In an elastic run, this process's messenger, whose connections outlive a generation."""
         self.contacts: dict[int, Contact] = {}
-        """The messengers of the members by rank. Until a joining rank is admitted, those that have
-        the model."""
+        """The contacts of the members by rank. Until a joining rank is admitted, it has the
+        contacts of the ranks that have the model."""
         self._is_leaving: Callable[[], bool] = lambda: False
         self._on_peer_lost: Callable[[], None] = lambda: None
 
@@ -76,7 +77,7 @@ class Rendezvous(ABC):
         self.is_complete = True
 
     def mirror_leader(self, members: Sequence[int], is_joining: bool) -> None:
-        """Shows the membership of a node's leader on a follower, which is not connected itself."""
+        """Copies the membership of a node's leader to a follower, which is not connected itself."""
         self.members = tuple(members)
         self.is_joining = is_joining
 
@@ -106,7 +107,7 @@ class Rendezvous(ABC):
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
         """Stores a value all-gathered at startup for ranks that join later.
 
-        On such a rank, returns that value.
+        On a joining rank that is not admitted yet, returns the stored value instead.
         """
         return None
 
@@ -124,7 +125,7 @@ class Rendezvous(ABC):
     def claim_leadership(self) -> None:
         """Asks to be the final leader, once the run `is_complete`.
 
-        If nobody answers, the claim stands.
+        If the lighthouse does not answer, the claim stands.
         """
         return None
 
@@ -155,12 +156,12 @@ T = TypeVar("T")
 
 
 class RankGroup:
-    """The ranks that average together. `lasgd.connect` returns one.
+    """The group of ranks that average together, which `lasgd.connect` returns.
 
     A group passes through generations, each with fixed members and its own transport. A failed
-    collective raises PeerError and ends the generation, and in an elastic run another one
-    follows. One thread uses the group at a time, and all members call its `wait_...` methods in
-    the same order.
+    collective raises PeerError and ends the generation, and in an elastic run another generation
+    follows. One thread uses the group at a time, and all members call its `wait_...` methods in the
+    same order.
     """
 
     def __init__(self, rendezvous: Rendezvous, timeout_s: float = 0.0):
@@ -179,7 +180,7 @@ class RankGroup:
         self._earlier_bytes_sent = 0
         self._has_left = False
         self._final_steps: list[Callable[[], object]] = []  # completed after the end of training
-        self._topics: Counter[str] = Counter()  # how often each has been used in this generation
+        self._topics: Counter[str] = Counter()  # the uses of each topic in this generation
         rendezvous.call_on_peer_lost(self.abort)
         try:
             self._transport = rendezvous.wait_initial(time.perf_counter() + timeout_s)
@@ -268,11 +269,11 @@ class RankGroup:
     def links(self) -> dict[int, LinkStatus]:
         """Returns the route, round trip and rate of the link to each other member.
 
-        Empty with Gloo. Thread-safe.
+        The result is empty with Gloo. Thread-safe.
         """
         transport = self._transport
         members = self.members
-        # During a membership change, the two may belong to different generations.
+        # During a membership change, transport and members may belong to different generations.
         if transport is None or transport.world_size != len(members):
             return {}
         return {members[index]: link for index, link in transport.links().items()}
@@ -292,7 +293,7 @@ class RankGroup:
         """Raises `error` unless the run can continue with the next generation.
 
         An elastic run expels the sender of a malformed message. A rank that does not have the model
-        yet must not expel those that do, so it gives up itself.
+        yet must not expel a rank that has it, so it raises `error` instead.
         """
         if not self.is_elastic:
             raise error
@@ -308,7 +309,7 @@ class RankGroup:
     def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
         """Calls the collective function `step`.
 
-        If a rank is lost, an elastic run retries, and any other raises PeerError.
+        If a rank is lost, an elastic run retries, and a static run raises PeerError.
 
         Use it before training or after its end. Retries stop after `timeout_s` without a transfer
         of data, because ranks on which `step` has succeeded do not repeat it. If the other ranks
@@ -337,9 +338,10 @@ class RankGroup:
                 self._begin_generation(self.rendezvous.wait_initial(deadline_s))
 
     def _wait_final_step(self, step: Callable[[], T], timeout_s: float) -> T:
-        """Calls `step` after training, once all members have completed the previous one.
+        """Calls `step` after training, once all members have completed the previous step.
 
-        If a rank is lost, a step may succeed on some members only. Those repeat it for the others.
+        If a rank is lost, a step may succeed on some members only. Those members repeat the step,
+        so that the remaining members can complete it.
         """
         steps = self._final_steps
         while min(self.wait_gather("final step", len(steps), timeout_s, schema=Count)) < len(steps):
@@ -373,8 +375,8 @@ class RankGroup:
     ) -> float:
         """Sums the status header, and scatters, reduces and gathers one or more segments.
 
-        A transport with a method of this name overlaps the segments. Any other scatters all of them
-        first. Returns the completion time.
+        A transport with a method of this name overlaps the segments. With any other transport, all
+        segments are scattered first. Returns the completion time.
         """
         collective = getattr(self.transport, "wait_scatter_gather", self._wait_segments)
         return self._run(collective, header, segments, timeout_s)
@@ -386,7 +388,7 @@ class RankGroup:
         arrived_s = 0.0
         for segment in segments:
             transport.wait_all_to_all(header, segment.outgoing, segment.incoming, timeout_s)
-            # The first segment has summed the header. The others send a minimal placeholder.
+            # The first segment has summed the header. Later segments send a minimal placeholder.
             header = header.new_zeros(self.world_size, 1)
         for segment in segments:
             try:
@@ -416,7 +418,7 @@ class RankGroup:
     ) -> list[Any]:
         """All-gathers a small JSON-serializable value.
 
-        `name` describes it, and may be used any number of times.
+        `name` describes the value, and may be used any number of times.
 
         Raises a PeerError that names the sender if a value does not have the type `schema`.
         """

@@ -1,7 +1,7 @@
 """The client of the lighthouse, the server that tracks the members of an elastic run.
 
 If the lighthouse is unreachable, the current members keep training. Only a membership change has to
-wait for it.
+wait for the lighthouse.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from lasgd.communication.transport.peers import Peers
 from lasgd.communication.transport.selection import create_messenger
 
 HEARTBEAT_INTERVAL_S = 0.2
-"""On thin links it grows with the messenger's keepalive interval, except while there is a change to
-report."""
+"""The interval between heartbeats. On slow links it grows with the messenger's keepalive interval,
+except while there is a change to report."""
 REQUEST_TIMEOUT_S = 2.0
 """The timeout of a request on loopback. It grows by three times the longest recent round trip."""
 CONNECT_TIMEOUT_S = 5.0
@@ -102,7 +102,7 @@ class LighthouseRendezvous(Rendezvous):
         self._heartbeat_client = StoreClient(address, secret, name=self._name)
         self._store = SharedStore(self._client, timeout_s=MAX_EVICTION_S)
         self._startup_values: dict[str, bytes] = {}
-        self._stored_topics: set[str] = set()  # those that the lighthouse is known to have
+        self._stored_topics: set[str] = set()  # the topics that the lighthouse is known to have
         self._max_rank = rank
         # the latest generation that this rank was assigned to, even if connecting failed
         self._assigned = ""
@@ -124,8 +124,8 @@ class LighthouseRendezvous(Rendezvous):
             reply = self._wait_assignment(deadline_s, is_starting=True, failed=self._assigned)
             self.rank = reply.rank
             if reply.is_running:
-                # This rank is no member yet. It compares its settings with the leader's, and then
-                # asks to be admitted with `wait_next`.
+                # This rank is not a member yet. It compares its settings with the leader's, and
+                # then asks to be admitted with `wait_next`.
                 self.is_joining = True
                 self.members = (reply.members[0], self.rank)
                 self.contacts = _contacts(reply)
@@ -139,8 +139,8 @@ class LighthouseRendezvous(Rendezvous):
     def wait_next(self, has_failed: bool) -> Transport:
         """Connects to the next generation, retrying until that succeeds.
 
-        Raises PeerError if the run has ended, this rank has left, or the membership server is
-        unreachable for 10 minutes.
+        Raises PeerError if the run has ended, this rank has left, or the lighthouse is unreachable
+        for 10 minutes.
         """
         failures = 0
         while True:
@@ -175,7 +175,7 @@ class LighthouseRendezvous(Rendezvous):
     def share_startup_value(self, topic: str, value: bytes) -> bytes | None:
         """Stores a value all-gathered at startup for ranks that join later.
 
-        On such a rank, returns that value.
+        On a joining rank that is not admitted yet, returns the stored value instead.
         """
         if self.is_joining and not self.generation:
             try:
@@ -190,7 +190,11 @@ class LighthouseRendezvous(Rendezvous):
         return None
 
     def reserve_rank(self, requested: int) -> int:
-        """Returns `requested` if a launcher has reserved it after this rank, or else a new rank."""
+        """Returns a rank for a follower on this rank's node.
+
+        The result is `requested` if that is above this rank, which shows that a launcher has
+        reserved it. Otherwise the lighthouse allocates a new rank.
+        """
         rank = requested
         if requested <= self.rank:
             rank = allocate_rank(self._client)
@@ -199,7 +203,7 @@ class LighthouseRendezvous(Rendezvous):
         return rank
 
     def announce_end(self) -> None:
-        """Tells the membership server that training has finished, so that it admits no more ranks.
+        """Tells the lighthouse that training has finished, so that it admits no more ranks.
 
         Idempotent.
         """
@@ -297,7 +301,7 @@ class LighthouseRendezvous(Rendezvous):
         self._assigned = generation
         self._max_rank = max(self._max_rank, *members)
         # Each generation has its own channel, so that nothing that a stalled member of an earlier
-        # one sends can be mistaken for current data.
+        # generation sends can be mistaken for current data.
         peers = Peers(self._messenger, assignment.contacts, generation)
         transport = self._factory(peers, CONNECT_TIMEOUT_S + self._eviction.extension_s)
         self.members = members
@@ -326,7 +330,7 @@ class LighthouseRendezvous(Rendezvous):
     def _status(self) -> dict[str, Any]:
         """Returns the fields of `RankStatus` that every request has.
 
-        They are all that a restarted lighthouse needs to rebuild its state.
+        These fields are all that a restarted lighthouse needs to rebuild its state.
         """
         optional = {
             "resumes": self._resumes,
@@ -348,7 +352,7 @@ class LighthouseRendezvous(Rendezvous):
             "generation": self.generation,
             "timeout_s": round(self._eviction.timeout_s(unanswered_s), 2),
         }
-        # The lighthouse assumes the defaults, and omitting them saves bytes on thin links.
+        # The lighthouse assumes the defaults, and omitting them saves bytes on slow links.
         return {key: value for key, value in optional.items() if value} | required
 
     def _notify(self, command: str, **fields: Any) -> None:
@@ -377,7 +381,7 @@ class LighthouseRendezvous(Rendezvous):
         since_s = time.perf_counter() - self._heartbeat_sent_s
         links = self._peer_links()
 
-        # On thin links, heartbeats are sent less often. A change of state or a closed link ends
+        # On slow links, heartbeats are sent less often. A change of state or a closed link ends
         # that pause, because other ranks may be waiting for its consequences.
         state = (generation, self.has_model, self.is_complete, len(self._startup_values))
         has_news = state != self._reported_state or any(link.is_closed for link in links.values())
@@ -419,7 +423,7 @@ class LighthouseRendezvous(Rendezvous):
         self._answered_s = time.perf_counter()
         self._eviction.record(self._answered_s - self._heartbeat_sent_s, self._answered_s)
         # The group's thread may have connected to the next generation in the meantime. The failure
-        # of the previous one must not abort it.
+        # of the previous generation must not abort the new one.
         if generation != self.generation:
             return
         self._lease.record_reply(self._answered_s, is_member=not reply.is_excluded)

@@ -1,6 +1,9 @@
 """The requests that ranks send to the lighthouse's membership service, and its replies.
 
 A field that has its default value need not be sent.
+
+`allocate_rank` sends the request for a new rank. Launchers call it, so this module does not import
+PyTorch.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ MODEL_LOST_MESSAGE = (
 class Versioned:
     """The field that every version of the protocol has.
 
-    It is read first, because all others may differ.
+    The version is read first, because all other fields may differ between versions.
     """
 
     protocol: Count = PROTOCOL_VERSION
@@ -52,27 +55,27 @@ class Versioned:
 class RankStatus:
     """The argument of a rank's requests, from which a restarted lighthouse rebuilds its state."""
 
-    name: RandomId  # of its messenger
+    name: RandomId  # of the rank's messenger
     rank: OptionalRank
     generation: Label
-    max_rank: OptionalRank = -1  # the highest rank that it knows to be taken
-    # "ID/NUMBER OF RANKS" of its launcher
+    max_rank: OptionalRank = -1  # the highest rank that the sender knows to be taken
+    # "ID/NUMBER OF RANKS" of the sender's launcher
     machine: Annotated[str, Meta(pattern=r"\A([^/]{1,64}/[0-9]{1,4})?\Z")] = ""
-    timeout_s: Timeout = 0.0  # after which it may be evicted
-    usual_timeout_s: Timeout = 0.0  # the same without the delay of its latest heartbeat
+    timeout_s: Timeout = 0.0  # the silence after which the sender may be evicted
+    usual_timeout_s: Timeout = 0.0  # `timeout_s` without the delay of the latest heartbeat
     resumes: bool = False
     has_model: bool = False
     is_ending: bool = False
     is_complete: bool = False
-    # in a heartbeat: the ranks whose traffic it has received
+    # in a heartbeat: the ranks whose traffic the sender has received
     heard: Ranks = field(default_factory=list)
-    # in `expel`: the ranks that it reports
+    # in `expel`: the ranks to expel
     ranks: Ranks = field(default_factory=list)
 
     # Only in `next_generation`:
     contact: Contact | None = None
     is_starting: bool = False
-    assigned: Label | None = None  # the latest generation that it was assigned to
+    assigned: Label | None = None  # the latest generation that the sender was assigned to
     failed: Label = ""  # the generation that has failed, if any
 
 
@@ -99,7 +102,7 @@ class MembershipReply:
     # To `leave`:
     was_last: bool = False  # the run is unfinished, and no other rank has the model
 
-    # To `next_generation`, if the rank cannot be in the next one:
+    # To `next_generation`, if the rank cannot be in the next generation:
     protocol: Count = PROTOCOL_VERSION
     has_ended: bool = False
     is_complete: bool = False
@@ -116,7 +119,7 @@ class MembershipReply:
     contacts: list[Contact] = field(default_factory=list)
 
     def find_defect(self, name: str) -> str | None:
-        """Returns why this is not a valid list of members for the process `name`, or None."""
+        """Returns why the reply's list of members is invalid for the process `name`, or None."""
         names = [contact.name for contact in self.contacts]
         if self.rank < 0 or not self.members or self.members != sorted(set(self.members)):
             return "the ranks are missing or not ascending"
@@ -125,9 +128,6 @@ class MembershipReply:
         if not self.is_running and (self.rank, name) not in zip(self.members, names, strict=True):
             return "this process is not a member"
         return None
-
-
-# Asks the lighthouse for a new rank. Launchers use it, so it does not import PyTorch.
 
 
 MAX_OUTAGE_S = 600.0

@@ -5,15 +5,14 @@ all ranks request the next generation, and the server sends them the same member
 are:
 
     allocate_rank     reserves a rank for a process that is about to start
-    next_generation   waits for the next generation; the first one waits for all initial members
+    next_generation   waits for the next generation; the first waits for all initial members
     heartbeat         reports that the sender and the peers that it hears are alive; the reply
                       announces a change
-    expel             removes ranks that have sent a malformed message, for good
+    expel             removes ranks that have sent a malformed message, permanently
     leave             deregisters the sender; the reply says whether it was the last with the model
     alive             reports, from the relay, that traffic has arrived from a process
     paused            reports, from the relay, that a silent process is running nevertheless
     disconnected      reports, from the relay, that all connections of a process are closed
-    contacts          lists the registered ranks and their messengers, and changes nothing
     end               reports that training has finished, so that no more ranks are admitted; the
                       first rank that sends it with the complete final average is the leader
 
@@ -38,24 +37,24 @@ from lasgd.communication.rendezvous.membership_messages import MAX_RANKS, RankSt
 from lasgd.communication.rendezvous.process_table import ProcessTable, RegisteredProcess
 
 HEARTBEAT_TIMEOUT_S = MIN_EVICTION_S
-"""A rank is evicted after this long without a sign of life, unless its measured delays call for
-more."""
+"""A rank is evicted after this long without a sign of life, unless its measured delays call for a
+longer timeout."""
 
 STARTUP_HEARTBEAT_TIMEOUT_S = 10.0
-"""The same between connecting and training, when loading models and data can block a rank's other
-threads."""
+"""The heartbeat timeout between connecting and training, when loading models and data can block a
+rank's other threads."""
 
 
 REJOIN_TIMEOUT_S = 8.0
-"""How long a new generation waits for a live member. It exceeds the members' timeout for
+"""How long a new generation waits for a live member. This time exceeds the members' timeout for
 connecting."""
 
 INITIAL_MEMBERS_TIMEOUT_S = 30.0
 """How long the first generation waits for all initial members."""
 
 RESUME_GRACE_S = 3.0
-"""Without an initial size, how long ranks that resume wait for another one, which may have a newer
-checkpoint."""
+"""How long resuming ranks wait for a further rank, which may have a newer checkpoint. It applies
+only if the number of initial members is unknown."""
 
 MAX_ROUND_S = 300.0
 """How long joining ranks wait for the members to finish their current round."""
@@ -68,7 +67,8 @@ GENERATION_ID_BYTES = 5
 """The ID of a generation is short, because every message of a collective carries it."""
 
 MAX_RECORDS = 10 * MAX_RANKS
-"""The limit of each collection that requests can add to, such as the ranks that have left."""
+"""The maximum size of each collection that requests can add to, such as the ranks that have
+left."""
 
 
 class MembershipService:
@@ -97,9 +97,10 @@ class MembershipService:
         machines: int = 1,
         recovery_s: float = HEARTBEAT_TIMEOUT_S,
     ):
-        """Creates a service whose first generation waits for `initial_size` ranks and `machines`.
+        """Creates the service.
 
-        Unless it `is_new`, the service first waits up to `recovery_s` for the members of a run in
+        The first generation waits for `initial_size` ranks and for `machines` machines. Unless
+        `is_new` is True, the service first waits up to `recovery_s` for the members of a run in
         progress.
         """
         self._now_s = now_s
@@ -139,7 +140,8 @@ class MembershipService:
     def handle_request(self, operation: str, arguments: list[bytes], answer: ReplyCallback) -> None:
         """Handles a command.
 
-        Its argument is the sender's status as a JSON object, or a name from the relay.
+        The command's argument is the sender's status as a JSON object or, for an event of the
+        relay, the name of a process.
         """
         if operation == "allocate_rank":
             if len(self._rank_requests) >= MAX_RECORDS:
@@ -155,7 +157,7 @@ class MembershipService:
             self._handle_status(operation, arguments[0], answer)
 
     def report_exited(self, ranks: frozenset[int]) -> None:
-        """Learns from the launchers which ranks' processes are gone."""
+        """Records the ranks whose processes have exited, as their launchers report them."""
         self.exited = ranks
 
     def tick(self, now_s: float) -> None:
@@ -213,7 +215,7 @@ class MembershipService:
     def _handle_next_generation(self, status: RankStatus, answer: ReplyCallback) -> None:
         """Keeps the request open until `_decide` has a reply for it."""
         process = self._record_status(status)
-        # A rank repeats its request after each timeout. Its wait counts from the first one.
+        # A rank repeats its request after each timeout. Its wait counts from the first request.
         if not process.is_waiting:
             process.requested_s = self._now_s()
         process.answer = answer
@@ -256,7 +258,7 @@ class MembershipService:
         self.has_ended = True
         if status.name in self._processes:
             self._processes[status.name].is_ending = True
-        # Ranks that are cut off at the very end may finish in different generations, each with
+        # Ranks that are disconnected at the very end may finish in different generations, each with
         # its own lowest member. The first to ask is the leader.
         if status.is_complete and not self._leader:
             self._leader = status.name
@@ -365,7 +367,7 @@ class MembershipService:
     def _decide(self) -> None:
         """Replies to the open `next_generation` requests, as far as that is possible now.
 
-        It runs on every tick and after every request that may change its result.
+        This method runs on every tick and after every request that may change its result.
         """
         if not self._is_ready:
             return

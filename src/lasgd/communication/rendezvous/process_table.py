@@ -24,7 +24,7 @@ class RegisteredProcess:
 
     rank: int  # -1 until one is assigned
     last_seen_s: float
-    generation: str = ""  # the latest one that it was assigned to, if any
+    generation: str = ""  # the latest generation that the process was assigned to, if any
     timeout_s: float = 0.0  # the eviction timeout that it has derived from its delays
     paused_s: float = -math.inf  # when it was last known to be running, although it was silent
     contact: Sequence[str] = ()  # of its messenger
@@ -57,7 +57,7 @@ class ProcessTable(dict[str, RegisteredProcess]):
 
     @property
     def has_model(self) -> bool:
-        """Whether any process has the run's model, which means that training is on."""
+        """Whether any process has the run's model, which means that training has begun."""
         return any(process.has_model for process in self.values())
 
     def contacts_with_model(self) -> dict[int, Sequence[str]]:
@@ -90,12 +90,16 @@ class ProcessTable(dict[str, RegisteredProcess]):
             raise RequestRejected(f"{MAX_RANKS:,} ranks are registered already")
         rank = status.rank
         if any(other.rank == rank for other in self.values()):
-            rank = -1  # it gets a free one with its first generation
+            rank = -1  # the process gets a free rank with its first generation
         self[status.name] = RegisteredProcess(rank, now_s, status.generation)
         return self[status.name]
 
     def record_relay_event(self, event: str, name: str, now_s: float) -> float:
-        """Returns the seconds of silence after which the relay should test the process, or 0."""
+        """Records that the relay has found the process `name` alive, paused or disconnected.
+
+        Returns the seconds of silence after which the relay should test the process, or 0 if the
+        process is not registered.
+        """
         process = self.get(name)
         if process is None:
             return 0

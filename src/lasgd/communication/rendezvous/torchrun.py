@@ -1,10 +1,10 @@
 """Finds the other ranks of a static run from torchrun's variables.
 
 `lasgd train` hosts the store and passes its address and secret in LASGD_STORE and LASGD_SECRET.
-Otherwise rank 0 hosts it and publishes the address in a bootstrap store: torchrun's TCPStore, one
-that rank 0 starts at MASTER_PORT, or that of the default process group. A TCPStore is not
-authenticated, so the secret comes from LASGD_SECRET or, on a single host, from a file that only the
-user can read.
+Otherwise rank 0 hosts the store and publishes the address in a bootstrap store: torchrun's
+TCPStore, a TCPStore that rank 0 starts at MASTER_PORT, or the store of the default process group. A
+TCPStore is not authenticated, so the secret comes from LASGD_SECRET or, on a single host, from a
+file that only the user can read.
 """
 
 from __future__ import annotations
@@ -61,12 +61,13 @@ STORE_TIMEOUT_S = 3.0
 """How long a request to torch's store may take."""
 PROBE_BYTES = 4096
 FAST_PROBE_S = 0.008
-"""Gloo adds kilobytes and many round trips to every round, so it needs a link that carries a probe
-to the store and back within this time."""
+"""The time within which a fast probe reaches the store and returns. Gloo needs such a link, because
+it adds kilobytes and many round trips to every round."""
 FAST_PROBES = 6
 MAX_PROBING_S = 0.5
-"""A rate limiter passes a short burst at full speed, and load can delay any request. A rank is
-therefore in the cluster of the store if this many probes are fast within this time."""
+"""A rank is in the cluster of the store if `FAST_PROBES` probes are fast within this time. One
+probe is not enough, because a rate limiter passes a short burst at full speed, and load can delay
+any request."""
 
 _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in the same order
 
@@ -85,8 +86,8 @@ def wait_transport(timeout_s: float, factory: TransportFactory | None = None) ->
 def wait_peers(timeout_s: float) -> Peers:
     """Finds the other ranks from RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. Collective.
 
-    Without them there is a single rank. Raises ConfigurationError if the variables are inconsistent
-    or a multi-host run has no secret, and PeerError if another rank does not respond.
+    Without these variables there is a single rank. Raises ConfigurationError if the variables are
+    inconsistent or a multi-host run has no secret, and PeerError if another rank does not respond.
     """
     prefix = f"lasgd/{next(_call_numbers)}"
     rank, world_size = _rank_and_world_size()
@@ -124,7 +125,7 @@ def wait_peers(timeout_s: float) -> Peers:
 
 
 def single_rank() -> Peers:
-    """Returns a run of only this process, which no other can reach."""
+    """Returns the `Peers` of a run with only this process, which no other process can reach."""
     messenger = Messenger(Secret.generate(), LOOPBACK, gloo_build=gloo_build())
     return Peers(messenger, [messenger.contact], "alone", owns_messenger=True)
 
@@ -132,11 +133,11 @@ def single_rank() -> Peers:
 def _wait_contacts(
     store: SharedStore, prefix: str, messenger: Messenger, rank: int, world_size: int
 ) -> tuple[list[Contact], bool]:
-    """Returns the contacts of all ranks, and whether this one is in the cluster of the store."""
+    """Returns the contacts of all ranks, and whether this rank is in the store's cluster."""
     context = f"rank {rank} of {world_size}"
     own = encode([PROTOCOL_VERSION, world_size, messenger.contact])
     contacts = []
-    other = 0  # it or its launcher hosts the store
+    other = 0  # rank 0 or its launcher hosts the store
     try:
         if store.claim(f"{prefix}/{rank}", own) != own:
             raise ConfigurationError(
@@ -167,7 +168,7 @@ def _wait_contacts(
 
 
 def _is_near(store: SharedStore) -> bool:
-    """Returns whether the link to the store is as fast as one inside a cluster."""
+    """Returns whether the link to the store is as fast as a link inside a cluster."""
     deadline_s = time.perf_counter() + MAX_PROBING_S
     num_fast = 0
     while num_fast < FAST_PROBES and (begin_s := time.perf_counter()) < deadline_s:

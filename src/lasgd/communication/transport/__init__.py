@@ -3,9 +3,9 @@
 Read `base` for the interfaces, `peers` for the messages on which every transport is built, and
 `selection` for the choice between the two ways to move tensors:
 
-    zeromq   as encrypted messages too, between sites
+    zeromq   as encrypted messages, between sites
     gloo     through the process group of `gloo_process_group`, within a host or a cluster
 
-Both use `p2p` for point-to-point messages. `cost` has formulas for the duration and the traffic
-of collectives.
+Both transports use `p2p` for point-to-point messages. `cost` has formulas for the duration and the
+traffic of collectives. `torch_store` is the store through which Gloo connects.
 """

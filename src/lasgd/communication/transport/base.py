@@ -1,10 +1,10 @@
 """The interfaces that a transport implements.
 
-A transport connects a fixed set of ranks, numbered from 0. `lasgd.RankGroup` creates one after each
-membership change. One thread uses it at a time. Its `wait_...` methods are collectives: all ranks
-call them in the same order, and they raise a PeerError that names the unresponsive ranks after
-`timeout_s`, which a transport may count from the latest progress. Returned times come from
-`time.perf_counter()`.
+A transport connects a fixed set of ranks, numbered from 0. `lasgd.RankGroup` gets a new transport
+after each membership change. Only one thread may use a transport at a time. Its `wait_...` methods
+are collectives: all ranks call them in the same order, and they raise a PeerError that names the
+unresponsive ranks after `timeout_s`, which a transport may count from the latest progress. Returned
+times come from `time.perf_counter()`.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class Segment(NamedTuple):
     """Returns this member's reduced row, given the summed header and `incoming`. May raise
     PeerError."""
     gathered: Rows
-    """Row j is filled with the reduced row of member j. It is not accessed before `reduce` has
-    returned."""
+    """Row j is filled with the reduced row of member j. The rows are not accessed before `reduce`
+    has returned."""
     needs_all_segments: bool = False
     """Whether `reduce` must not be called until `incoming` has been filled in every segment."""
 
@@ -86,8 +86,8 @@ class Transport(Protocol):
     ) -> tuple[float, float]:
         """Sends row k of `chunks` to rank k and fills row j of `received` from rank j.
 
-        Both are uint8. The status header is summed concurrently. Returns the times at which it and
-        `received` were complete.
+        `chunks` and `received` are uint8. The status header is summed concurrently. Returns the
+        times at which the header and `received` were complete.
         """
         ...
 
@@ -133,8 +133,8 @@ class Transport(Protocol):
 
 
 TransportFactory = Callable[[Peers, float], Transport]
-"""Creates a connected transport from (peers, timeout_s), or raises PeerError. It takes ownership of
-the peers."""
+"""Creates a connected transport from (peers, timeout_s), or raises PeerError. The transport takes
+ownership of the peers."""
 
 
 class DDPProcessGroup(Protocol):
@@ -161,7 +161,7 @@ class DDPProcessGroup(Protocol):
     def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> Any:
         """Starts an in-place sum and returns its handle.
 
-        Only payload counts as bytes sent. Raises PeerError.
+        The tensor counts towards `bytes_sent` only if `is_payload`. Raises PeerError.
         """
         ...
 

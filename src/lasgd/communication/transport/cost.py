@@ -31,8 +31,8 @@ def broadcast_s(
     """Returns the minimum duration of a broadcast of `n_bytes` from one rank to all others.
 
     The bytes cross every receiver's link once, and within one latency the number of ranks that have
-    received something can at most double: ceil(log2 n) latency + n_bytes/bandwidth. For one rank it
-    is 0.
+    received something can at most double: ceil(log2 n) latency + n_bytes/bandwidth. For one rank
+    the duration is 0.
     """
     _check(world_size, bandwidth_bytes_per_s)
     if world_size == 1:

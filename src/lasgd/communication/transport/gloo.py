@@ -53,7 +53,7 @@ class GlooTransport:
     ) -> tuple[float, float]:
         """Sums the status header and the vector over all ranks, in place.
 
-        Returns the completion time of each.
+        Returns the completion times of the header and of the vector.
         """
         operation = f"all-reduce of {megabytes(vector) if vector.numel() else 'a header'}"
         options = with_timeout(dist.AllreduceOptions(), timeout_s)

@@ -1,4 +1,8 @@
-"""Wraps a Gloo process group with authentication, interruptible waits and a prompt shutdown."""
+"""Wraps a Gloo process group with authentication, interruptible waits and a prompt shutdown.
+
+`GlooProcessGroup` opens its port with `listen`, and exchanges the ranks' addresses through a
+`TorchStore`. `GlooDDPProcessGroup` exposes a `GlooProcessGroup` to DistributedDataParallel.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -21,16 +25,9 @@ from torch import Tensor
 
 from lasgd.common.errors import PeerError
 from lasgd.common.rank_state_file import is_run_over
-from lasgd.communication.network.message_stream import Priority
 from lasgd.communication.transport.cost import ring_bytes_sent
 from lasgd.communication.transport.peers import POLL_INTERVAL_S, Peers
 from lasgd.system import tcp
-
-# Creates Gloo devices and blocks their listening ports once all ranks have connected (Linux only).
-#
-# Gloo accepts and keeps unauthenticated connections for as long as its process group exists. A few
-# hundred of them exhaust the file descriptors, and Gloo then aborts the process.
-
 
 _creation_lock = threading.Lock()
 
@@ -38,8 +35,11 @@ _creation_lock = threading.Lock()
 def listen(address: str, retries: int = 3) -> tuple[Any, Callable[[], None]]:
     """Creates a Gloo device on `address`.
 
-    Returns the device and a function that blocks new connections to its port, or logs a warning if
-    it cannot.
+    Returns the device and a function that blocks new connections to its port (Linux only), or logs
+    a warning if that fails. Call the function once all ranks have connected.
+
+    Gloo accepts and keeps unauthenticated connections for as long as its process group exists. A
+    few hundred of them exhaust the file descriptors, and Gloo then aborts the process.
     """
     # Gloo does not expose its sockets, so they are identified as the listeners that appear during
     # this block.
@@ -47,7 +47,7 @@ def listen(address: str, retries: int = 3) -> tuple[Any, Callable[[], None]]:
         existing = tcp.find_listeners()
         device = dist.ProcessGroupGloo.create_device(hostname=address)
         opened = tcp.find_listeners().items() - existing.items()
-    # Another thread has opened a port at the same time, and that one must not be blocked.
+    # Another thread has opened a port at the same time, and that port must not be blocked.
     if len(opened) > 1 and retries:
         return listen(address, retries - 1)
 
@@ -66,55 +66,6 @@ def listen(address: str, retries: int = 3) -> tuple[Any, Callable[[], None]]:
     return device, block_ports
 
 
-# The store through which Gloo connects the ranks.
-#
-# This is the only module that cannot be imported without `torch.distributed`, so import it where it
-# is used.
-
-
-class TorchStore(dist.Store):
-    """A `torch.distributed.Store` that sends each value to all `peers`. A key is set only once.
-
-    Keep a Python reference to it for as long as C++ code may use it. Otherwise torch raises "Not
-    implemented".
-    """
-
-    timeout: timedelta
-    """The default timeout of `wait`, held by the base class."""
-
-    def __init__(self, peers: Peers, name: str):
-        super().__init__()
-        self._peers = peers
-        self._channel = f"{peers.channel} {name}"
-        self._values: dict[str, bytes] = {}
-
-    def set(self, key: str, value: str | bytes) -> None:
-        """Sets the key's value on all ranks."""
-        content = value.encode() if isinstance(value, str) else bytes(value)
-        for contact in self._peers.contacts:
-            self._peers.messenger.send(contact.name, self._channel, key, content, Priority.CONTROL)
-
-    def get(self, key: str) -> bytes:
-        """Waits until `key` exists and returns its value."""
-        self.wait([key])
-        return self._values[key]
-
-    def wait(self, keys: Sequence[str], timeout: timedelta | None = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Returns as soon as all `keys` exist. Raises PeerError."""
-        deadline_s = time.perf_counter() + (timeout or self.timeout).total_seconds()
-        for key in keys:
-            while key not in self._values:
-                message = self._peers.messenger.wait_receive(self._channel, key, POLL_INTERVAL_S)
-                if message is not None:
-                    self._values[key] = bytes(message)
-                elif self._peers.has_failure() or time.perf_counter() > deadline_s:
-                    raise PeerError("a rank has not sent its address")
-
-    def clone(self) -> TorchStore:
-        """Returns this store itself. It is thread-safe, so no copy is needed."""
-        return self
-
-
 T = TypeVar("T")
 
 CLOSE_TIMEOUT_S = 1.0
@@ -125,7 +76,7 @@ EXIT_TIMEOUT_S = 10.0
 
 OBEYS_TIMEOUTS = torch.__version__ >= "2.10"
 """Whether Gloo is known to apply the timeout of a collective, which it counts from the latest
-progress. In PyTorch 2.6, it uses the one with which the group has connected."""
+progress. In PyTorch 2.6, Gloo uses the timeout with which the group has connected."""
 
 
 class GlooProcessGroup:
@@ -133,6 +84,8 @@ class GlooProcessGroup:
 
     def __init__(self, peers: Peers, name: str, address: str, timeout_s: float):
         """Listens on `address`, and connects to all `peers`. Collective. Raises PeerError."""
+        # A build without torch.distributed cannot import this module.
+        from lasgd.communication.transport.torch_store import TorchStore
 
         self.peers = peers
         self.store = TorchStore(peers, name)
@@ -269,7 +222,7 @@ def _proof(key: bytes, sender: int) -> bytes:
 
 
 def release_process_group(references: list[Any], abort: bool = False) -> None:
-    """Destroys a process group on a helper thread, and waits for that for at most a second.
+    """Destroys a process group on a helper thread, and waits at most a second for the thread.
 
     `references` contains all references to the group, with the ProcessGroupGloo first so that it is
     released last. Its destructor joins Gloo's threads, which need the GIL. Torch releases the GIL
@@ -331,7 +284,7 @@ class GlooDDPProcessGroup:
         world_size = connections.peers.world_size
         self.bytes_sent = 0
         """The gradient bytes that this rank has sent. The thread that waits for the all-reduces
-        updates it."""
+        updates this counter."""
         self._connections = connections
         self._world_size = world_size
         self._timeout_s = timeout_s

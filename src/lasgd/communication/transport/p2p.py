@@ -32,7 +32,7 @@ class ZmqP2PTransport:
     """Sends and receives encrypted point-to-point tensor messages between ranks."""
 
     def __init__(self, peers: Peers):
-        """Uses the connections of `peers`. Leave this transport before them."""
+        """Uses the connections of `peers`. Leave this transport before leaving `peers`."""
         self.bytes_sent = 0
         self._messenger = peers.messenger
         self._names = [contact.name for contact in peers.contacts]

@@ -1,8 +1,8 @@
 """Messages between a fixed set of ranks, on which both transports are built.
 
-They carry the short exchanges and the failure notices of every run, and the tensors unless the
-ranks choose Gloo. A rank that fails or leaves sends a notice to all others, so that they need not
-wait for a timeout. Timeouts count the time in which no data has moved.
+The messages carry the short exchanges and the failure notices of every run, and the tensors unless
+the ranks choose Gloo. A rank that fails or leaves sends a notice to all others, so that they need
+not wait for a timeout. Timeouts count the time in which no data has moved.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ TIMEOUT_ROUND_TRIPS = 10
 """A timeout is extended by this many of the longest recent round trips, for TCP's retransmissions.
 """
 RECONNECT_S = 1.0
-"""The time in which a peer whose connections are closed may reconnect, in addition to the extension
-above."""
+"""The time in which a peer whose connections are closed may reconnect. Like a timeout, it is
+extended by `TIMEOUT_ROUND_TRIPS` round trips."""
 NOTICE_TIMEOUT_S = 2.0
-"""How long a rank waits for the notices of the others, to explain a failure or before it takes the
-relay away."""
+"""How long a rank waits for the notices of the other ranks, to explain a failure or before it shuts
+down the relay that it hosts."""
 MAX_NOTICE_LENGTH = 500
 
 _LEFT = "left: "
@@ -37,7 +37,7 @@ _REPORTS = "reports: "
 
 
 class Peers:
-    """One rank's encrypted messages to and from the others. It connects in the background.
+    """One rank's encrypted connections to the other ranks, which are opened in the background.
 
     One thread sends and receives at a time. Any thread may ask for the state, abort and leave.
     """
@@ -52,15 +52,15 @@ class Peers:
         hosts_relay: bool = False,
         is_in_cluster: bool = False,
     ):
-        """Creates the messages of one rank.
+        """Begins to connect to the other ranks.
 
         Args:
             messenger: The messenger of this process.
-            contacts: Those of all ranks, in rank order.
+            contacts: The contacts of all ranks, in rank order.
             channel: A name that is equal on all ranks, and otherwise unused on the `messenger`.
-            owns_messenger: Whether `leave` closes it.
+            owns_messenger: Whether `leave` closes the `messenger`.
             hosts_relay: Whether the relay runs in this process, so that `leave` waits briefly.
-            is_in_cluster: Whether the run is static, and this rank in its fast network.
+            is_in_cluster: Whether the run is static, and this rank has a fast link to its store.
         """
         self.messenger = messenger
         self.contacts = contacts
@@ -70,7 +70,7 @@ class Peers:
         self.rank = self._names.index(messenger.contact.name)
         self.world_size = len(contacts)
         self.others = [(self.rank + step) % self.world_size for step in range(1, self.world_size)]
-        """The other ranks, from the next one on, so that not all send to the same rank first."""
+        """The other ranks, starting after this rank, so that not all send to one rank first."""
         self._owns_messenger = owns_messenger
         self._hosts_relay = hosts_relay
         # The ranks that have left, each with a sentence that explains its failure, or "".
@@ -84,7 +84,7 @@ class Peers:
             messenger.add(contact)
 
     def subgroup(self, ranks: Sequence[int], name: str) -> Peers:
-        """Returns the messages between some of the ranks. Leave them before these."""
+        """Returns the `Peers` of a subset of the ranks. Leave the subgroup before this group."""
         contacts = [self.contacts[rank] for rank in ranks]
         channel = f"{self.channel} {name}"
         return Peers(self.messenger, contacts, channel, is_in_cluster=self.is_in_cluster)
@@ -101,7 +101,7 @@ class Peers:
     # Messages
 
     def begin(self, operation: str, timeout_s: float) -> None:
-        """Sets the timeout of the following waits, and the name by which their errors call them."""
+        """Sets the timeout of the following waits, and the operation that their errors name."""
         self._operation = operation
         self._timeout_s = timeout_s
 
@@ -128,7 +128,7 @@ class Peers:
         return self._wait(peer, receive)
 
     def wait_sent(self) -> float:
-        """Waits until the messenger has copied all outgoing messages. Returns the time."""
+        """Waits until the messenger has copied all outgoing messages. Returns the current time."""
         while self._sending:
             peer, is_copied = self._sending.pop()
             self._wait(peer, is_copied.wait)
@@ -157,14 +157,14 @@ class Peers:
             if self._has_left:
                 raise PeerError(f"{self._operation}: this rank has left the group")
             # The failure of any rank ends the collective. An orderly departure ends it only if
-            # that rank is the awaited one, because it may just have finished first.
+            # that rank is the awaited peer, because it may just have finished first.
             has_failed = self.has_failure() or peer in self._departed
             links = self.links()
             elapsed_s = time.perf_counter() - begin_s
             link = links[peer]
             longest_round_trip_s = max(other.max_round_trip_s for other in links.values())
             extension_s = TIMEOUT_ROUND_TRIPS * longest_round_trip_s
-            # On a thin link, the peer reports its progress less often.
+            # On a slow link, the peer reports its progress less often.
             limit_s = self._timeout_s + extension_s + link.keepalive_s - KEEPALIVE_S
             is_late = min(elapsed_s, link.stalled_s) > limit_s
             if is_late or has_failed or self._is_closed(link, extension_s):
@@ -177,7 +177,7 @@ class Peers:
 
     def _is_closed(self, link: LinkStatus, extension_s: float) -> bool:
         """Returns whether the peer's connections are closed, and it has had time to reconnect."""
-        # The messenger outlives a generation, so silence from before this one does not count.
+        # The messenger outlives a generation, so silence in earlier generations does not count.
         closed_s = min(link.silent_s, time.perf_counter() - self._created_s)
         return link.is_closed and closed_s > RECONNECT_S + extension_s
 
@@ -197,8 +197,8 @@ class Peers:
 
     def wait_diagnosis(self, problem: str) -> str:
         """Reports a failure of Gloo, and returns a sentence on which ranks are its likely cause."""
-        # Every rank that waits in the same collective answers with a report. The others have left
-        # or are silent.
+        # Every rank that waits in the same collective answers with a report. The other ranks have
+        # left or are silent.
         self._send_notices(f"{_REPORTS}{problem}")
         deadline_s = time.perf_counter() + NOTICE_TIMEOUT_S
         while True:
@@ -221,14 +221,14 @@ class Peers:
             return " ".join(failures)
         if awaited in notices:
             return f"Rank {awaited} has left the group."
-        # The awaited rank may itself be waiting for one that is lost.
+        # The awaited rank may itself be waiting for a lost rank.
         lost = []
         for rank, link in links.items():
             if link.is_closed or link.silent_s > 2 * link.keepalive_s:
                 lost.append(rank)
         advice = "See"
         if is_late:
-            advice = f"Raise timeout_s (now {self._timeout_s:g}) if it is only slow; see"
+            advice = f"Raise timeout_s (now {self._timeout_s:g}) if the rank is only slow; see"
         return (
             f"Silent: {format_ranks(lost or [awaited])}. {advice} "
             "docs/how-to/troubleshooting.md#silent-rank"
@@ -260,7 +260,7 @@ class Peers:
         if self._has_failed:
             return
         self._has_failed = True
-        # Notices have their own channels, since closing this one discards its queued messages.
+        # Notices have their own channels, since closing a channel discards its queued messages.
         self.messenger.close_channel(self.channel)
         content = sentence[:MAX_NOTICE_LENGTH].encode()
         for peer in self.others:
@@ -276,5 +276,5 @@ class Peers:
                 self._departed[rank] = decode_text(bytes(message))
 
     def _notice_channel(self, receiver: int) -> str:
-        # One channel per receiver lets a rank close its own without cancelling its last notices.
+        # One channel per receiver lets a rank close its channel and still send its last notices.
         return f"{self.channel} notices for {receiver}"

@@ -23,7 +23,8 @@ from lasgd.communication.transport.zeromq import ZmqTransport
 
 TRANSPORTS = ("auto", "gloo", "zeromq")
 RELIABLE_GLOO_SYSTEM = "Linux"
-"""Gloo is unreliable on Windows (pytorch#150381), and untested on macOS."""
+"""The only system on which "auto" chooses Gloo. Gloo is unreliable on Windows (pytorch#150381), and
+untested on macOS."""
 DIAL_TIMEOUT_S = 2.5
 """The timeout of a trial connection. It allows for the retransmission of a lost packet."""
 MAX_PEER_PORTS = 64
@@ -36,9 +37,9 @@ class TransportSelector:
     """The default `TransportFactory`.
 
     The ranks use Gloo if all of them vote for it, and otherwise ZeroMQ, which encrypts. A rank
-    votes for Gloo only if it can connect to all others. With "auto", they must also have the same
-    release of it on Linux, and share a host or form a static run inside a cluster. An elastic run
-    on several hosts is encrypted, because a member from anywhere may join later.
+    votes for Gloo only if it can connect to all others. With "auto", the ranks must also have the
+    same release of PyTorch on Linux, and share a host or form a static run inside a cluster. An
+    elastic run on several hosts is encrypted, because a member from anywhere may join later.
     """
 
     name: str = "auto"
@@ -55,7 +56,7 @@ class TransportSelector:
         """Connects to the other ranks. Raises PeerError or ConfigurationError."""
         try:
             if not self._votes_for_gloo(peers):
-                peers.publish("transport", b"")  # this decides it, so no other vote is awaited
+                peers.publish("transport", b"")  # this vote decides, so no other is awaited
             elif all(peers.wait_exchange("transport", b"gloo", timeout_s)):
                 self._log_choice(peers, uses_gloo=True)
                 return GlooTransport(peers, timeout_s)
@@ -101,7 +102,7 @@ class TransportSelector:
 
 
 def _reaches_all(peers: Peers) -> bool:
-    """Returns whether this rank can open a TCP connection to each other one.
+    """Returns whether this rank can open a TCP connection to every other rank.
 
     Gloo itself takes a long time to detect an unreachable peer, and it crashes the process if a
     connection completes after the wait for it has timed out.
@@ -120,11 +121,11 @@ def _reaches_all(peers: Peers) -> bool:
 def create_messenger(relay: str, secret: Secret, host: str = "") -> Messenger:
     """Returns a messenger that uses the store server at `relay`, and listens on `host`.
 
-    The default is the address of the route to `relay`.
+    The default `host` is this machine's address on the route to `relay`.
 
-    It listens on the first free port from LASGD_PEER_PORT on, if that is set. LASGD_PEER_ADDRESS is
-    the HOST:PORT that is mapped to LASGD_PEER_PORT, and likewise for the following ports. Raises
-    ConfigurationError.
+    The messenger listens on the first free port from LASGD_PEER_PORT on, if that is set.
+    LASGD_PEER_ADDRESS is the HOST:PORT that is mapped to LASGD_PEER_PORT, and likewise for the
+    following ports. Raises ConfigurationError.
     """
     first_port, public = _configured_peer_address()
     host = host or interfaces.listening_address(parse_address(relay)[0])
@@ -139,7 +140,7 @@ def create_messenger(relay: str, secret: Secret, host: str = "") -> Messenger:
             announced = format_address(public_host, public_port + offset)
         with contextlib.suppress(ConfigurationError):
             return create(first_port + offset, announced)
-    # No port was free. This attempt raises an error that names the configured one.
+    # No port was free. This attempt raises an error that names the configured port.
     return create(first_port)
 
 

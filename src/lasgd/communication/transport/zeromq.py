@@ -1,7 +1,7 @@
 """The encrypted transport between sites, which builds collectives from messages.
 
-An all-to-all and an all-gather take one hop each, and an all-reduce is one after the other. A round
-therefore pays the one-way latency twice, whatever the number of ranks.
+An all-to-all and an all-gather take one hop each, and an all-reduce is an all-to-all followed by an
+all-gather. A round therefore pays the one-way latency twice, whatever the number of ranks.
 
 The key of a message consists of the number of its collective and its kind. Ranks call collectives
 in the same order, so they agree on the numbers, and a message that arrives early stays in the
@@ -34,7 +34,7 @@ MAX_MESSAGE_BYTES = 2**22
 """A tensor travels in messages of this size, so that the receiver need not buffer all of it."""
 INLINE_BYTES = 2**13
 """This many bytes of the first row share a message with the status header, which saves a packet on
-thin links."""
+slow links."""
 
 
 # The kinds of messages.
@@ -64,7 +64,7 @@ class ZmqTransport:
     ) -> tuple[float, float]:
         """Sums the status header and the vector over all ranks, in place.
 
-        Returns the completion time of each.
+        Returns the completion times of the header and of the vector.
         """
         self._begin(f"all-reduce of {megabytes(vector)}", timeout_s)
         if vector.numel():
@@ -139,8 +139,11 @@ class ZmqTransport:
         return f"{self._number % 256:x}{kind}"
 
     def _wait_segments(self, header: Tensor, segments: Sequence[Segment]) -> tuple[float, float]:
-        """Scatters, reduces and gathers. Returns the completion times of the header and of all."""
-        # All segments are queued at once, so that the link stays busy while one is reduced.
+        """Scatters, reduces and gathers the segments, and sums the header.
+
+        Returns the completion times of the header and of the whole collective.
+        """
+        # All segments are queued at once, so that the link stays busy while a segment is reduced.
         outgoing = [segment.outgoing for segment in segments]
         header_s = self._wait_header(header, outgoing, segments[0].incoming)
         num_received = 1  # the first segment has arrived with the header
@@ -231,8 +234,8 @@ def _add_in_place(total: Tensor, addends: Sequence[Tensor]) -> Tensor:
 def _split(view: memoryview, offset: int = 0) -> list[memoryview]:
     """Splits `view[offset:]` into messages.
 
-    The last one is always below the maximum size, and may be empty. A receiver that expects another
-    total size therefore always finds a message of the wrong size.
+    The last message is always below the maximum size, and may be empty. A receiver that expects
+    another total size therefore always finds a message of the wrong size.
     """
     return [
         view[begin : begin + MAX_MESSAGE_BYTES]

@@ -1,4 +1,4 @@
-"""What all ranks derive from the status table of each round, and therefore agree on.
+"""The state of a run that all ranks agree on, because they derive it from the same status table.
 
 Start with run_state.py. The other modules are parts of the run state:
 

@@ -1,4 +1,8 @@
-"""Decides why a run ends, and how its replicas become equal. It is a part of `SharedRunState`."""
+"""Decides when and why a run ends, and how its replicas become equal.
+
+`RunBudget` is the length of the run, in samples or in seconds. `EndPlan`, a part of
+`SharedRunState`, holds the decision.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +19,13 @@ from lasgd.core.status.header import RankStatusField, has_health, has_mean, is_r
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
 
-# The length of a run, in samples or in seconds.
-
-
 UNLIMITED_SAMPLES = 10**15
 """The budget of a run whose end only its program knows."""
 
 
 @dataclass(frozen=True)
 class RunBudget:
-    """Either `samples`, summed over all ranks, or `seconds`. The other one is None."""
+    """The length of a run: `samples`, summed over all ranks, or `seconds`. One of them is None."""
 
     samples: int | None
     seconds: float | None
@@ -57,7 +58,7 @@ class RunBudget:
         return (self.samples - samples) / samples_per_s
 
     def completed_intervals(self, samples: int, elapsed_s: float, intervals: int) -> int:
-        """Returns how many of the budget's equal `intervals` are complete, except the last one."""
+        """Returns how many of the budget's equal `intervals` are complete, excluding the last."""
         if self.samples is not None:
             completed = samples * intervals // self.samples
         else:
@@ -67,8 +68,8 @@ class RunBudget:
 
 END_SHARE = 0.04
 MIN_END_S = 2.0
-"""After sparse rounds, an exact final average may take this share of the run's duration, and always
-this many seconds. If it would take longer, the run ends with the latest mean."""
+"""After sparse rounds, an exact final average may take END_SHARE of the run's duration, and always
+MIN_END_S seconds. If it would take longer, the run ends with the latest mean."""
 
 
 class EndReason(Enum):
@@ -115,7 +116,7 @@ class EndPlan:
             self.reason = EndReason.LEFT
 
     def decide_locally(self, counters: RankCounters, is_budget_used: bool) -> None:
-        """Replaces `decide` for ranks that never communicate, and know only their `counters`."""
+        """Ends the run if this rank's `counters` call for it. For ranks that never communicate."""
         if counters.has_requested(RankRequestFlags.END):
             self.reason = EndReason.STOP
         elif counters.has_left:
@@ -130,7 +131,7 @@ class EndPlan:
         self.uses_latest_mean = exact_average_s > max(MIN_END_S, END_SHARE * elapsed_s)
 
     def require_exact_average(self) -> None:
-        """Returns to the exact final average."""
+        """Makes the run end with the exact final average, and not with the latest mean."""
         self.uses_latest_mean = False
 
     def state_dict(self) -> dict[str, Any]:
@@ -150,7 +151,7 @@ def _is_model_lost(table: np.ndarray) -> bool:
 
 
 def _have_all_finished(table: np.ndarray) -> bool:
-    # Preempted ranks depart instead of finishing the run, even the last one, so that it can be
-    # resumed.
+    # Preempted ranks depart instead of finishing the run, even the last rank, so that the run can
+    # be resumed.
     have_all_left = bool(table[:, RankStatusField.LEFT].all())
     return have_all_left and not is_requested(table, RankRequestFlags.LEAVING)

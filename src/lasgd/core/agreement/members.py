@@ -1,6 +1,14 @@
-"""Tracks the members of a run, their health and their samples. It is a part of `SharedRunState`.
+"""Tracks the members of a run, and plans how they resynchronize after a membership change.
 
-It only keeps the record. runtime/membership/manager.py carries out a membership change.
+`RunMembership`, a part of `SharedRunState`, records the members, their health and their samples.
+
+After a change, `plan_transition` chooses the source: the rank whose model holds the most training,
+however many ranks have another model. A rank that has completed the same rounds as the source
+continues unchanged. Any other rank adopts the source's state and receives the average of the whole
+model before it contributes again. A returning rank keeps the progress that it made while
+disconnected. A joining rank, which is new or was away for too long, replaces its model by the mean.
+
+runtime/membership/manager.py carries out the change.
 """
 
 from __future__ import annotations
@@ -75,7 +83,7 @@ class RunMembership:
 
     @property
     def needs_leaving_ranks(self) -> bool:
-        """Whether some ranks stay, and all of them still need the model from those that leave."""
+        """Whether some ranks stay, and all of them still need the model from the leaving ranks."""
         staying = set(self.members) - self.leaving
         return bool(staying) and staying <= self.unhealthy
 
@@ -88,7 +96,7 @@ class RunMembership:
         return self.departed_samples + int(self._member_samples.sum())
 
     def update_health(self, table: np.ndarray, round_: int) -> None:
-        """Finds the members that are recovering, and whether any lacks the latest mean."""
+        """Finds the members that are recovering, and whether any member lacks the latest mean."""
         unhealthy = unhealthy_ranks(table, self.members)
         for rank, health in unhealthy.items():
             if rank not in self.unhealthy and health is not Health.WRITTEN:
@@ -100,7 +108,7 @@ class RunMembership:
         self.some_lack_mean = has_missed_rounds or has_new_mean
 
     def plan_changes(self, table: np.ndarray, has_ended: bool) -> None:
-        """Decides what changes before the next round. Nothing does once the run `has_ended`."""
+        """Decides what changes before the next round. Nothing changes once the run `has_ended`."""
         if has_ended:
             self.leaving = frozenset()
             self.extension_due = False
@@ -108,7 +116,7 @@ class RunMembership:
             return
         self.leaving = self._find_leaving(table)
         self.extension_due = is_requested(table, RankRequestFlags.EXTEND)
-        # Without a mean, a membership change makes a returning rank the source for the others.
+        # Without a mean, a membership change makes a returning rank the source of the model.
         needs_source = not has_mean(table) and has_health(table, Health.RETURNING)
         self.change_due = needs_source or is_requested(table, RankRequestFlags.CHANGE)
 
@@ -176,18 +184,12 @@ class RunMembership:
         self.leaving = frozenset(state["leaving"])
 
 
-# Plans how ranks resynchronize after a membership change.
-#
-# The source is the rank whose model holds the most training, however many ranks have another one. A
-# rank that has completed the same rounds as the source continues unchanged. Any other rank adopts
-# the source's state and receives the average of the whole model before it contributes again. A
-# returning rank keeps the progress that it made while disconnected. A joining rank, which is new or
-# was away for too long, replaces its model by the mean.
+# Resynchronization after a membership change
 
 
 MAX_STEPS_ALONE = 300
-"""A rank that took more local steps while disconnected discards them. Progress this stale is of
-little use, and after a thousand steps it harms the model."""
+"""A rank that took more local steps than this while disconnected discards them. Progress this stale
+is of little use, and after a thousand steps it harms the model."""
 
 
 @dataclass(frozen=True)
@@ -208,7 +210,7 @@ class MemberSyncState:
     samples: Count = 0
     """The samples of all ranks in the latest mean that the rank has received completely."""
     samples_alone: Count = 0
-    """The samples of its `steps_alone`."""
+    """The number of samples that the rank has trained on since its latest round."""
 
     @property
     def has_model(self) -> bool:
@@ -241,8 +243,8 @@ class MembershipTransition:
     rejoining: Mapping[int, Health]
     """RETURNING or JOINING for each rank that has missed rounds."""
     health: Mapping[int, Health]
-    """The same, plus the ranks that were catching up already. These start again, unless one of them
-    is the source."""
+    """The new health of the `rejoining` ranks, and of the ranks that were catching up already. The
+    latter restart their recovery, except for the source, which becomes HEALTHY."""
 
     @property
     def some_lack_mean(self) -> bool:
@@ -259,7 +261,7 @@ def plan_transition(members: Sequence[MemberSyncState]) -> MembershipTransition 
     if not candidates:
         return None
     source = _choose_source(candidates)
-    # A source that was catching up has the run state of the others, but not their latest mean.
+    # A source that was catching up has the other ranks' run state, but not their latest mean.
     shares_mean = source.health < Health.JOINING or source.has_ended
     rejoining = {}
     for member in members:

@@ -1,7 +1,8 @@
-"""Decides what the next round sends: its codec, who reduces it, and whether it has the buffers.
+"""Decides when the next round is due and what it sends, as a part of `SharedRunState`.
 
-It is a part of `SharedRunState`. controller.py chooses the codec that suits the link.
-This module adds the exceptions for ranks that join, leave or recover.
+`RoundPace` sets the time between rounds. `RoundFormat` decides on the codec, on which ranks reduce
+the chunks, and on whether the model's buffers are sent. controller.py chooses the codec that suits
+the link, and `RoundFormat` adds the exceptions for ranks that join, leave or recover.
 """
 
 from __future__ import annotations
@@ -19,9 +20,6 @@ from lasgd.core.collectives.controller import CommunicationController
 from lasgd.core.status.header import RankStatusField, flags_by_rank, is_requested, previous_round_s
 from lasgd.core.status.rank_counters import RankRequestFlags
 
-# Decides when the next round is due. It is a part of `SharedRunState`.
-
-
 INITIAL_ROUND_INTERVAL_S = 0.05
 """The seconds between rounds until some rank has measured its step time."""
 
@@ -31,12 +29,14 @@ and the end of the run are only detected in rounds."""
 
 CPU_SHARE = 0.025
 MAX_AUTO_STEPS = 3.0
-"""With "auto", rounds are so far apart that the communicator takes this share of the time, but at
-most this many steps. The transport and the step boundary take about as much again. More steps would
-cost too much loss (docs/design/0090-cost-of-averaging.md)."""
-WARM_UP_STEPS = 200
-"""That limit begins at 1, and grows by 1 in this many local steps. Weights change fastest at the
-start, and a short run cannot make up for rounds that it has lacked then."""
+"""With `steps_per_round="auto"`, rounds are so far apart that the communicator takes CPU_SHARE of
+the time, but at most MAX_AUTO_STEPS local steps apart. The transport and the step boundary take
+about as much time again. More steps would cost too much loss
+(docs/design/0090-cost-of-averaging.md)."""
+PACE_RAMP_STEPS = 200
+"""With "auto", the limit on the steps between rounds begins at 1, and grows by 1 in this many local
+steps. Weights change fastest at the start, and a short run cannot make up for too few rounds
+then."""
 
 
 class RoundPace:
@@ -64,21 +64,21 @@ class RoundPace:
             local_steps: The steps that the fastest rank has taken so far.
         """
         if self._follows_cost:
-            max_steps = min(MAX_AUTO_STEPS, 1 + local_steps / WARM_UP_STEPS)
+            max_steps = min(MAX_AUTO_STEPS, 1 + local_steps / PACE_RAMP_STEPS)
             self.steps_per_round = min(max_steps, max(1.0, round_cpu_steps / CPU_SHARE))
 
     def update(self, step_s: float, round_s: float, remaining_s: float, may_pause: bool) -> None:
         """Sets the interval and the pause after a round.
 
         Args:
-            step_s: The seconds of a typical local step, or 0 if no rank knows them.
+            step_s: The seconds of a typical local step, or 0 if no rank has measured a step.
             round_s: The seconds that a round takes, which count towards the interval.
             remaining_s: The seconds until the budget is used.
             may_pause: If False, the next round starts at once.
         """
         if step_s:
             self.step_s = step_s
-            # The end is only noticed in a round, so one is due by then.
+            # The end is only noticed in a round, so a round is due by then.
             longest_s = max(step_s, min(MAX_ROUND_INTERVAL_S, remaining_s))
             self.round_interval_s = min(self.steps_per_round * step_s, longest_s)
             pause_s = max(0.0, self.round_interval_s - round_s)
@@ -105,7 +105,7 @@ BUFFER_SHARE = 0.2
 """Sparse rounds spend this share of their payload on the model's uncompressed buffers."""
 
 MIN_BUFFER_COST_ROUNDS = 3
-"""Buffers take two more collectives, so even small ones count as the payload of this many
+"""Buffers take two more collectives, so even small buffers count as the payload of this many
 rounds."""
 
 UNSENT_LIFETIME_STEPS = 250.0
@@ -124,7 +124,7 @@ class RoundFormat:
         may_compress: bool,
         is_local: bool,
     ):
-        """Only reads `membership` and `pace`.
+        """Keeps references to `membership` and `pace`, but never changes them.
 
         `is_local` means that all ranks share a host, in which case the link is not probed.
         """
@@ -164,12 +164,12 @@ class RoundFormat:
 
     @property
     def is_sparse(self) -> bool:
-        """Whether rounds are sparse, apart from those for ranks that join or leave."""
+        """Whether rounds are sparse, apart from the rounds for ranks that join or leave."""
         return self.controller.wire == "sparse"
 
     @property
     def owners(self) -> list[bool]:
-        """Whether each member reduces a chunk of the next round, if that is compressed."""
+        """Whether each member reduces a chunk of the next round, if the round is compressed."""
         membership = self._membership
         # The compression error of a chunk's mean stays with the chunk's owner. These ranks would
         # lose it or hold it back.
@@ -204,7 +204,7 @@ class RoundFormat:
 
     @property
     def exact_average_s(self) -> float:
-        """The seconds of a cycle in fp32 if the latest mean could replace it, and otherwise 0."""
+        """The seconds of an fp32 final average, or 0 if the latest mean cannot replace it."""
         if not self.is_sparse or self.controller.is_probing or self._membership.some_lack_mean:
             return 0.0
         return self._cycle_steps(None) * self._pace.step_s
@@ -227,10 +227,10 @@ class RoundFormat:
     # After a round
 
     def adapt_to_link(self, table: np.ndarray, step_s: float) -> None:
-        """Gives the controller the duration of a round, if that describes the link.
+        """Gives the controller the duration of a round, if that duration describes the link.
 
-        Call it before `table` has changed the membership or the pace, while `codec` is still that
-        of the round that has carried it.
+        Call it before `table` has changed the membership or the pace, while `codec` is still the
+        codec of the round that has carried `table`.
         """
         # A header is filled before its round, so it has the duration of the round before. The
         # compression that belongs to a duration therefore has to be remembered for one round.
@@ -250,7 +250,7 @@ class RoundFormat:
         self.controller.record(size_ratio, steps, min_steps, is_encrypted)
 
     def update_senders(self, table: np.ndarray) -> None:
-        """Finds the ranks that had no new weights. The others carry their outer momentum."""
+        """Finds the ranks that had no new weights. The other ranks add their outer momentum."""
         lacks_update = flags_by_rank(table, RankRequestFlags.NO_UPDATE)
         members = self._membership.members
         self._without_update = frozenset(itertools.compress(members, lacks_update))

@@ -9,13 +9,13 @@ every rank every row:
     run_state.agree(outcome)                  # the same update on every rank
 
 `agree` reads nothing but the table and the state, so all ranks decide the same without a
-coordinator. A decision takes effect after the round that has led to it. This class counts the
-progress, and leaves each decision to one of its parts:
+coordinator. A decision takes effect after the round that has led to it. `SharedRunState` counts
+the progress, and leaves each decision to one of its parts:
 
     membership     who takes part, recovers or leaves                  members.py
     speeds         how much each rank counts                           weighting.py
     pace           when the next round is due                          round_plan.py
-    round_format   its codec, and which ranks reduce it                round_plan.py
+    round_format   the round's codec, and which ranks reduce it        round_plan.py
     scales         which parameters are rescaled for compression       scales.py
     writes         what follows from writes to the weights             write_plan.py
     end_plan       when and why the run ends, and its final average    end_plan.py
@@ -27,7 +27,7 @@ Between rounds, all members make the same calls, such as `set_members`. A joinin
 member's `state_dict` instead of the tables that it has missed. Only `end_now` and `update_locally`
 act on what a single rank knows.
 
-header.py defines the columns, and header.py has the functions that read them.
+core/status/header.py defines the columns of the table, and has the functions that read them.
 """
 
 from __future__ import annotations
@@ -54,18 +54,15 @@ from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
 from lasgd.core.status.weighting import LocalScaling, ShardWeighting, SpeedWeighting
 from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
 
-# The message in which a member sends its `SharedRunState` to a rank that has missed rounds.
-
-
-# It may be negative, like the SAMPLES column of the status header.
+# A sample count may be negative, like the SAMPLES column of the status header.
 _SampleCount = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 
 
 class RunStateDict(TypedDict):
     """The result of `SharedRunState.state_dict`, to which each of its parts adds entries.
 
-    One from another rank must also pass `check_run_state`. The keys belong to the wire format, so
-    changing one requires a new PROTOCOL_VERSION.
+    A member sends it to a rank that has missed rounds, which validates it with `check_run_state`.
+    The keys belong to the wire format, so changing a key requires a new PROTOCOL_VERSION.
     """
 
     round: Count
@@ -109,8 +106,8 @@ PARTS = (
     "writes",
     "end_plan",
 )
-"""The attributes that hold the parts. `load_state_dict` loads `end_plan` last, because other
-threads act on it."""
+"""The attributes of `SharedRunState` that hold its parts. `load_state_dict` loads `end_plan` last,
+because other threads act on it."""
 
 
 class SharedRunState:
@@ -153,14 +150,14 @@ class SharedRunState:
             fragments: The number of fragments.
             seconds: The budget in seconds.
             wire: The name of the wire format, or "auto" to adapt it to the link.
-            model_size: The number of averaged elements, and the bytes of one.
+            model_size: The number of averaged elements, and the bytes per element.
             is_local: Whether all ranks share a host, in which case the link is not probed.
             members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
             weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
                 their `local_scaling`.
             weights_by_shard: Whether `local_scaling` instead makes all ranks' data count equally.
-            has_outer_momentum: Whether the mean has momentum, on which those weights depend.
-            speeds: Another rule for the ranks' weights in the mean.
+            has_outer_momentum: Whether the mean has momentum, on which weighting by speed depends.
+            speeds: A rule for the ranks' weights in the mean, which replaces weighting by speed.
         """
         self.budget = RunBudget(samples, seconds)
         self.round = 0
@@ -267,7 +264,7 @@ class SharedRunState:
         membership = self.membership
         self.writes.update(table, self.members)
         if self.writes.has_leader_written:
-            # Rounds in fp32 carry the leader's weights to the others.
+            # Rounds in fp32 carry the leader's weights to the other ranks.
             membership.some_lack_mean = True
         # Ranks that are recovering, lack the latest mean or have written need ordinary rounds.
         is_busy = membership.unhealthy or membership.some_lack_mean
@@ -346,7 +343,7 @@ class SharedRunState:
         return self.end_plan.has_final_average
 
     def update_locally(self, counters: RankCounters) -> None:
-        """Replaces `agree` in a run whose ranks never communicate."""
+        """Updates the state from this rank's `counters`, in a run whose ranks never communicate."""
         if self.end is not None:
             return
         self.samples = self.resumed_samples + counters.samples * self.world_size
@@ -390,7 +387,7 @@ class SharedRunState:
     ) -> None:
         """Sets the ranks that participate from the next round on.
 
-        All of them must call it after the same round. `some_lack_mean` means that some of them must
+        All members must call it after the same round. `some_lack_mean` means that some members must
         first receive the whole model, because they have missed rounds or added parameters.
         """
         self.round_format.set_members(is_local=is_local or len(members) == 1)

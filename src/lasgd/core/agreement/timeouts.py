@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 POLL_INTERVAL_S = 0.05
-"""How often a thread that waits for another one checks whether the run has ended or failed."""
+"""How often a thread that waits for another thread checks whether the run has ended or failed."""
 
 ROUND_TIMEOUT_S = 60.0
 """The default timeout of one averaging round."""
@@ -14,8 +14,8 @@ THREAD_TIMEOUT_S = 2.0
 """The maximum time for which closing a run waits for each background thread."""
 
 LEADER_TIMEOUT_S = 300.0
-"""How long others wait after training for the leader's script to end. torchrun's exit barrier has
-the same limit."""
+"""How long the other ranks wait after training for the leader's script to end. torchrun's exit
+barrier has the same limit."""
 
 
 class NoProgressTimeout:

@@ -1,4 +1,4 @@
-"""Decides which of the two rules for external writes applies. It is a part of `SharedRunState`.
+"""Decides which of the two rules for external writes applies, as a part of `SharedRunState`.
 
 external_writes.py describes the rules, and carries them out on each rank.
 """
@@ -15,15 +15,15 @@ from lasgd.core.status.rank_counters import RankRequestFlags
 
 
 class WritePlan:
-    """What follows from the external writes that the ranks have reported in the latest round."""
+    """The response to the external writes that the ranks have reported in the latest round."""
 
     def __init__(self) -> None:
         self.leader: int | None = None
-        """If any rank has reported a write, the lowest healthy one, whose values count."""
+        """The lowest healthy rank, whose values count, or None if no rank has reported a write."""
         self.has_leader_written = False
-        """Whether all ranks take the leader's values now."""
+        """Whether the leader has reported a write, so that all ranks take its values now."""
         self.are_recurring = False
-        """Whether the writes of some rank recur. Nothing is amplified for the rest of the run."""
+        """Whether the writes of some rank recur. Outer momentum and the boost then stay off."""
 
     def update(self, table: np.ndarray, members: Sequence[int]) -> None:
         """Reads the status `table` of a round."""

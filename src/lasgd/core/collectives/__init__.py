@@ -1,1 +1,1 @@
-"""The requests of an algorithm, and the arithmetic and the choice of compressed all-reduces."""
+"""The requests that algorithms yield, the compressed all-reduce, and the choice of wire format."""

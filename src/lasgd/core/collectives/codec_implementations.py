@@ -21,10 +21,10 @@ from lasgd.common import devices
 
 CPU_TILE_SIZE = 1 << 18
 GPU_TILE_SIZE = 1 << 25
-"""The elements that are processed at a time: few enough for a CPU's cache, and enough to save
-kernels."""
+"""The number of elements that are processed at a time: few enough for a CPU's cache, and on a GPU
+enough to need few kernel launches."""
 MAX_BFLOAT16 = torch.finfo(torch.bfloat16).max
-"""Larger float32 values are clamped, because they could be rounded to infinity."""
+"""Float32 values above this are clamped, because bfloat16 could round them to infinity."""
 MIN_NORMAL = torch.finfo(torch.float32).tiny
 
 
@@ -100,7 +100,7 @@ class SparseCodec:
     # autograd's tracking of views.
     @torch.inference_mode()
     def encode(self, values: Tensor, codes: Tensor, decay: float = 0.0) -> None:
-        """Also leaves the share `decay` of the unselected elements in `values`, as if sent."""
+        """Like `Codec.encode`, but leaves the share `decay` of unselected elements in `values`."""
         tables = _sparse_tables(self._entry_bits, values.device)
         for blocks, rows in _tiles(values, codes, self.block, tile_size(values) // self.block):
             matrices = self._as_matrices(blocks)  # (blocks, s, columns)
@@ -181,7 +181,7 @@ class SparseCodec:
         return blocks.view(blocks.shape[0], self.sparsity, -1)
 
     def _write_back(self, matrices: Tensor, blocks: Tensor) -> None:
-        """Copies the result of `_as_matrices` back into `blocks`, unless it is a view of them."""
+        """Copies the result of `_as_matrices` back into `blocks`, unless they share memory."""
         if matrices.numel() != blocks.numel():
             blocks.copy_(matrices.view(1, -1)[:, : blocks.shape[1]])
 
@@ -257,7 +257,7 @@ _tables: dict[tuple[int, torch.device], _SparseTables] = {}
 
 
 def _sparse_tables(entry_bits: int, device: torch.device) -> _SparseTables:
-    """Returns the tables that all threads and streams share. They are never freed."""
+    """Returns the tables that all threads and streams share. The tables are never freed."""
     key = (entry_bits, device)
     if key not in _tables:
         # Two threads can create them at once. `functools.cache` would keep the later result, and

@@ -46,7 +46,8 @@ else:
 
 MIN_INDEX_BITS = 3
 MAX_INDEX_BITS = 15
-"""The sparse codecs send one element in 2^bits - 1. Denser ones would encode much more slowly."""
+"""The range of `index_bits`. The sparse codec sends one element in 2^index_bits - 1. A denser
+format would encode much more slowly."""
 
 
 class Codec(Protocol):
@@ -64,7 +65,7 @@ class Codec(Protocol):
     def encode(self, values: Tensor, codes: Tensor) -> None:
         """Compresses `values` into `codes`, and overwrites `values` with the decoded result.
 
-        Finite values must give finite codes. Clamp those that are too large for the format; error
+        Finite values must give finite codes. Clamp values that are too large for the format; error
         feedback sends the rest later.
         """
         ...
@@ -78,7 +79,7 @@ class Codec(Protocol):
         ...
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
-        """Returns why `codes` are invalid, or None if each encodes `elements` finite values.
+        """Returns why `codes` are invalid, or None if each tensor has `elements` finite values.
 
         `codes` has the shape (tensors, blocks, block_bytes).
         """

@@ -1,9 +1,9 @@
 """The arithmetic of a compressed all-reduce with error feedback. The caller does the communication.
 
 A ring all-reduce of compressed values would compress again at every hop. Instead, each of n ranks
-splits its vector into n chunks and sends chunk k to rank k, its owner, which averages them in full
-precision and sends the compressed result to all ranks. That compresses twice for any n, and the
-bytes on each link do not grow with n.
+splits its vector into n chunks and sends chunk k to rank k, its owner, which averages the n chunks
+in full precision and sends the compressed result to all ranks. That compresses twice for any n, and
+the bytes on each link do not grow with n.
 
 Rank j contributes s_j with weight w_j, and W is the sum of the weights. c is the latest mean of
 these elements, initially their common initial values. Q is the codec:
@@ -19,8 +19,8 @@ weighted contributions thus sum to W m, and correcting each rank by m minus its 
 preserves the weighted sum of all replicas up to floating-point rounding. (A recovering rank has
 weight 0, so the error of a chunk that it owns is lost.)
 
-The gain g is 1 with a dense codec. With the sparse one it is 1 / (1 - beta), and replaces outer
-momentum beta, which amplifies every update of the mean as much in the course of later rounds. Error
+The gain g is 1 with a dense codec. With the sparse codec it is 1 / (1 - beta), and replaces outer
+momentum beta, which would amplify every update of the mean by that factor over later rounds. Error
 feedback already spreads an update over several rounds. With Adam the gain is higher, and local
 steps are shorter (outer_momentum.py). Only the owner applies the gain, so the ranks need not agree
 on it.
@@ -29,7 +29,7 @@ With a `decay` d, the sparse codec counts the share d of what it leaves out as s
 lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`).
 
 A rank that would lose the error of the mean or hold it back owns no chunk, and the vector is then
-split among the others (`RoundFormat.owners`).
+split among the other ranks (`RoundFormat.owners`).
 
 Parameters whose updates are far smaller or larger than those of their neighbours are multiplied by
 a power of two before Q, and divided by it afterwards (scales.py).
@@ -58,7 +58,8 @@ Scales = Sequence[tuple[int, int, float]]
 """The first offset, the end offset and the factor of each range that is rescaled."""
 
 MIN_OMITTED_ELEMENTS = 2**15
-"""From this size on, decoding a row takes a CPU longer than another call of the codec."""
+"""The size of a chunk from which a CPU skips decoding the owner's row of zeros. Decoding that row
+would take longer than the extra call of the codec."""
 
 
 def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
@@ -107,9 +108,10 @@ def _undo_scales(values: Tensor, scales: Scales) -> None:
 
 
 class CompressedAllReduce:
-    """One rank's latest mean and buffers.
+    """Holds one rank's latest mean and message buffers for compressed rounds.
 
-    Memory: D elements and two encoded copies of a fragment. On a GPU, the host has those two too.
+    It keeps the flat mean of the whole model and two encoded copies of a fragment. On a GPU, both
+    encoded copies also exist on the host.
     """
 
     def __init__(
@@ -141,7 +143,7 @@ class CompressedAllReduce:
     ) -> CompressedRound:
         """Begins a round by compressing `sent.values`, which it overwrites.
 
-        `owners` says for each member whether it reduces a chunk, and must be equal on all of them.
+        `owners` says for each member whether it reduces a chunk, and must be equal on all ranks.
         The values must not be empty, and the result is valid until the next call. Buffers are
         reserved for fragments of `capacity` elements, because growing them step by step fragments
         the heap.
@@ -198,7 +200,7 @@ class MessageRows(NamedTuple):
 
 
 class CompressedRound:
-    """One rank's part in a round.
+    """One rank's part in a compressed round.
 
     The caller moves the `rows`, at once or for one range of blocks after the other:
 
@@ -224,7 +226,7 @@ class CompressedRound:
         """Encodes the outgoing rows.
 
         `codes` has the shape (chunks + members, blocks per chunk, bytes per block). `host_codes`
-        is the same memory, unless that is on a GPU.
+        is the same memory, unless `codes` is on a GPU.
         """
         self.blocks = range(codes.shape[1])
         """The numbers of the blocks in each chunk."""
@@ -254,7 +256,7 @@ class CompressedRound:
         self._wait_on_host(self._encoded, self._host_encoded)
 
     def rows(self, blocks: range) -> MessageRows:
-        """Returns the rows of a range of `blocks`. Those of disjoint ranges share no memory."""
+        """Returns the rows of a range of `blocks`. Disjoint ranges share no memory."""
         rows = MessageRows([], [], [])
         own_part = self._part(self._position, blocks)
         for member, chunk in enumerate(self._chunks):
@@ -327,7 +329,7 @@ class CompressedRound:
             run.div_(gain)
 
         # The owner's effective contribution is what remains of the compressed sum without those of
-        # the others. Decoding the incoming rows a second time saves a buffer.
+        # the other ranks. Decoding the incoming rows a second time saves a buffer.
         total.mul_(weight)
         self._add_received(received, total, -1.0)
         host_received[own_chunk].copy_(encoded, non_blocking=True)
@@ -356,7 +358,7 @@ class CompressedRound:
     def finish(self) -> None:
         """Adds the gathered update to the latest mean.
 
-        Leaves what this rank has effectively sent in its values.
+        Afterwards, the input's `values` hold what this rank has effectively sent.
         """
         values = self._values
         sent = self._sent
@@ -382,7 +384,7 @@ class CompressedRound:
         return codes.copy_(host_codes, non_blocking=True)
 
     def _raise_defect(self, rows: Sequence[tuple[Tensor, int]]) -> None:
-        """Names the sender of the first invalid row.
+        """Raises a PeerError that names the sender of the first invalid row.
 
         `rows` has the codes and the element count of every member.
         """
@@ -410,7 +412,7 @@ class CompressedRound:
         return gains
 
     def _chunk(self, owner: int, blocks: range) -> Tensor:
-        """Returns the values in `blocks` of the chunk of the member `owner`, which may be none."""
+        """Returns the values in `blocks` of the member `owner`'s chunk; empty without a chunk."""
         index = self._chunks[owner]
         if index is None:
             return self._values[:0]

@@ -13,7 +13,7 @@ are h steps apart, which by default follows their CPU time (round_plan.py):
     b up to 32 max(h, a)                int8
     above                               sparse, so that the payload takes p steps
 
-Compression costs CPU time, so the busier the CPU is, the slower the link must be to get it. But
+Compression costs CPU time, so the busier the CPU is, the slower the link must be to justify it. But
 encrypting fp32 costs more than quantizing it, so an encrypted transport gets int8 from 5 / h on.
 
 A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays
@@ -40,38 +40,39 @@ from lasgd.core.collectives.codecs import (
 )
 
 QUANTIZE_STEPS = 5.0
-"""The time to average the model in fp32 from which int8 is used. Below it, lower staleness has no
-measurable benefit."""
+"""The local steps that averaging the model in fp32 must take before int8 is used. Below this, lower
+staleness has no measurable benefit."""
 _INT8_LIMITS = {"fp32": (QUANTIZE_STEPS, 0.67), "int8": (2.0, 0.4)}
-"""The a + b and the b / (a F) from which int8 is used, by previous choice. The lower limits for
-keeping it provide hysteresis."""
+"""The round duration a + b and the ratio b / (a F) from which int8 is used, by the previous format.
+The limits for keeping int8 are lower, which provides hysteresis."""
 SPARSE_STEPS = 32.0
 DENSE_STEPS = 20.0
-"""The b / max(1, a) from which the sparse format is used, and below which it is given up."""
+"""The transfer time, in units of max(h, a), above which the sparse format is used, and below which
+it is given up."""
 
 MIN_RELATIVE_LOAD = 0.65
 MAX_RELATIVE_LOAD = 1.45
-"""The sparsity is kept while its load, relative to the best one, is within these limits."""
+"""The sparsity is kept while its load, relative to the best load, is within these limits."""
 MIN_PAYLOAD_STEPS = 0.8
 PAYLOAD_FACTOR = 4.0
-"""The payload of a sparse round takes at least this many steps, and this factor times min(a,
-sqrt(a))."""
+"""The payload of a sparse round takes at least MIN_PAYLOAD_STEPS times the steps between rounds,
+and at least PAYLOAD_FACTOR * min(a, sqrt(a)) steps for the latency a."""
 MAX_LOAD_GROWTH = 4.0
 """The factor by which the load may grow from one decision to the next. It limits the damage of a
 wrong estimate."""
 MIN_SPARSE_ELEMENTS = 2**15
-"""A smaller model is never sent in the sparse format by choice, because the headers would outweigh
-its payload."""
+"""With `wire="auto"`, a model with fewer elements is never sent in the sparse format, because the
+headers would outweigh its payload."""
 
 FIRST_ROUND_BYTES = 2**10
 BURST_BYTES = 2**18
 """The payload of the first round, and the payload that rounds must carry without a pause before a
 dense format is tried. A rate limiter passes a short burst at full speed."""
 MAX_FIRST_LOAD = 2**-12
-"""The first round of a small model is smaller still. It must be all latency, also on a link that
-needs thousands of steps for the model."""
+"""The largest load of the first round, which matters for a small model. That round must measure
+only latency, even on a link that needs thousands of steps for the model."""
 MIN_MEASURED_STEPS = 0.25
-"""A sparse payload that takes less than this does not measure the link's rate."""
+"""A sparse payload that takes fewer local steps than this does not measure the link's rate."""
 MAX_STEADY_ROUNDS = 64
 """Only a change of the load measures the latency again, so the sparsity changes after this many
 rounds at the latest."""
@@ -79,7 +80,7 @@ UNCERTAIN_LATENCIES = 100.0
 """Below this b / a, the densest sparse payload takes less than half the latency, so only a trial of
 int8 can measure b."""
 FAILED_TRIAL_STEPS = 5.0
-"""One round of this many times max(1, a) steps shows that a denser format has failed."""
+"""One round of this many times max(h, a) steps shows that a denser format has failed."""
 
 MIN_ROUNDS = 3
 RECENT_ROUNDS = 9
@@ -87,20 +88,21 @@ RECENT_ROUNDS = 9
 MIN_LOAD_RATIO = 1.5
 """The factor by which the load must change before latency can be distinguished from noise."""
 RELIABLE_LOAD_RATIO = 2.0
-"""Loads that differ by less amplify the noise, so the new latency is averaged with the old."""
+"""Loads that differ by less than this factor amplify the noise, so the new estimate of the latency
+is then averaged with the old estimate."""
 MAX_LATENCY_RATIO = 2.0
-"""A larger change in the duration of rounds is attributed to bandwidth. The change of load shows if
-that is wrong."""
+"""If the duration of rounds changes by more than this factor, the change is attributed to
+bandwidth. The next change of load shows if that is wrong."""
 CHANGED_RATIO = 3.0
-"""If rounds differ from the expected duration by this factor, the link has changed and earlier ones
-are ignored."""
+"""If rounds differ from the expected duration by this factor, the link has changed and earlier
+rounds are ignored."""
 
 
 IndexBits = Annotated[int, Meta(ge=MIN_INDEX_BITS, le=MAX_INDEX_BITS)]
 
 
 class ControllerState(TypedDict):
-    """What a joining rank needs of a controller. Its script supplies the settings."""
+    """The state of a controller that a joining rank receives. Its own script has the settings."""
 
     wire: WireFormat
     index_bits: IndexBits
@@ -113,17 +115,17 @@ class RoundTimeModel:
     """Estimates the latency a and the transfer time b from the median duration of recent rounds."""
 
     def __init__(self, latency: float = 0.0, transfer: float = 0.0):
-        """Begins with these estimates, but without any measured round."""
+        """Begins with the given estimates, but without any measured round."""
         self.latency = latency
-        """a, in local steps."""
+        """The latency a: the local steps that a round without a payload takes."""
         self.transfer = transfer
-        """b, in local steps."""
+        """The transfer time b: the local steps in which the link carries the uncompressed model."""
         self.load = 0.0
-        """The load of the latest round."""
+        """The load of the latest round: its payload as a fraction of the uncompressed model."""
         self.rounds = 0
-        """The number of rounds in a row that had this load."""
+        """The number of rounds in a row that had the current `load`."""
         self.fit = [latency, transfer] if latency else []
-        """a and b when they were last measured separately; empty before that."""
+        """The latency and the transfer time when last measured separately; empty before that."""
         self._recent: list[float] = []
         self._earlier: list[float] = []  # the previous load, its duration, and a if it was known
 
@@ -175,7 +177,7 @@ class RoundTimeModel:
         return _ratio(newest, expected) > CHANGED_RATIO
 
     def _fit_two_loads(self, duration: float) -> None:
-        """Separates a from b with a line through the durations of this load and the earlier one."""
+        """Separates latency from transfer time by a line through the durations at two loads."""
         load = self.load
         earlier_load, earlier_duration, *earlier_latency = self._earlier
         slope = max(0.0, (duration - earlier_duration) / (load - earlier_load))
@@ -185,7 +187,7 @@ class RoundTimeModel:
         self.fit = [latency, (duration - latency) / load]
 
     def _update_estimates(self, duration: float) -> None:
-        """Adjusts the fitted a and b so that they predict `duration` for the current load."""
+        """Adjusts the latency and the transfer time to predict `duration` for the current load."""
         # Without a fit, the whole duration counts as transfer time.
         latency, transfer = self.fit or (0.0, 1.0)
         growth = duration / (latency + transfer * self.load)
@@ -197,7 +199,7 @@ class RoundTimeModel:
 
     @property
     def min_transfer(self) -> float:
-        """The b of the shortest among the latest rounds.
+        """The transfer time that follows from the shortest among the latest rounds.
 
         A busy machine only ever makes rounds longer.
         """
@@ -212,7 +214,7 @@ class CommunicationController:
     """Keeps rounds one or a few local steps long, with as little compression as possible."""
 
     def __init__(self, wire: str, fragments: int, elements: int, itemsize: int):
-        """The model has `elements` values of `itemsize` bytes each."""
+        """Creates the controller for a model with `elements` values of `itemsize` bytes each."""
         self._requested_wire = wire
         self._elements = elements
         self._itemsize = itemsize
@@ -226,8 +228,8 @@ class CommunicationController:
         """True while the load is still growing from that of the first round, so that the link's
         rate is unknown."""
         self.burst_bytes = 0.0
-        """The payload since the link has looked fast enough for a dense format. Rounds do not pause
-        meanwhile."""
+        """The payload bytes sent since the link began to look fast enough for a dense format.
+        Rounds do not pause meanwhile."""
         self._dense_wire = "fp32"  # the previous choice between the dense formats
         self._rounds = 0
         self._next_trial_round = 0
@@ -239,7 +241,7 @@ class CommunicationController:
         return find_codec(self.wire, self.index_bits)
 
     def probe(self) -> None:
-        """Forgets the link, and begins with small rounds if the sparse format is allowed."""
+        """Resets the link estimates, and begins with small rounds if they may be sparse."""
         self.times = RoundTimeModel()
         if self._may_be_sparse:
             self.wire = "sparse"
@@ -249,7 +251,7 @@ class CommunicationController:
             self.index_bits = self._nearest_bits(load)
 
     def forget_rounds(self) -> None:
-        """Keeps only the estimates, which is all that a joining rank has received."""
+        """Discards the measured rounds. Only the estimates remain, as on a joining rank."""
         self.times = RoundTimeModel(self.times.latency, self.times.transfer)
         self.burst_bytes = 0.0
         self._dense_wire = "fp32"
@@ -276,7 +278,7 @@ class CommunicationController:
     ) -> None:
         """Adapts to a round that took `steps` local steps.
 
-        Rounds are at least `min_steps` apart. The round's format may differ from the chosen one,
+        Rounds are at least `min_steps` apart. The round's format may differ from `self.wire`,
         because its duration is reported one round later.
         """
         load = size_ratio / self.fragments

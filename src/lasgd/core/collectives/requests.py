@@ -37,8 +37,8 @@ class WaitNextRound:
     """
 
     not_before_s: float
-    """The seconds to wait after the end of the previous round, or after this request if there was
-    none."""
+    """The seconds to wait after the end of the previous round, or after this request before the
+    first round."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ class RoundPurpose(Enum):
 class AllReduceInput:
     """One rank's input to a weighted average: flat `values` and their `weight`.
 
-    The values are zero at weight 0.
+    If the weight is 0, the values are zeros.
     """
 
     values: Tensor
@@ -75,10 +75,10 @@ class AllReduceInput:
     is_gradient: bool = False  # otherwise the values are model weights
     buffers: int = 0  # how many of the last values belong to the model's buffers
     momenta: Sequence[tuple[int, float]] = ()
-    """The end offset and the outer momentum of each run of parameters, which a sparse round applies
-    as a gain."""
+    """The end offset and the outer momentum of each range of parameters. A sparse round applies the
+    momentum as a gain."""
     scales: Sequence[tuple[int, int, float]] = ()
-    """The offsets and the factor of each run of parameters whose update is rescaled while it is
+    """The offsets and the factor of each range of parameters whose update is rescaled while it is
     compressed."""
     has_update: bool = True
     """False if the values are the latest mean, because this rank has no new weights to send."""
@@ -86,7 +86,7 @@ class AllReduceInput:
     extra_gain: float = 1.0
     """A further factor of a sparse round's gain, for the parameters with outer momentum."""
     decay: float = 0.0
-    """The share of the values that a sparse round discards among those that it does not send."""
+    """The fraction by which a sparse round shrinks the updates that it does not send."""
 
 
 @dataclass(slots=True)
@@ -121,8 +121,8 @@ class WaitAllReduce:
 class AllReduceResult:
     """The result of an averaging round: the mean values and the header with every rank's status.
 
-    Point-to-point algorithms construct their own from the values of a few ranks, without a status
-    header.
+    Point-to-point algorithms construct their own result from the values of a few ranks, without a
+    status header.
     """
 
     # (d,) flat, owned by the driver, valid until the next request; None if all weights were 0
@@ -135,8 +135,8 @@ class AllReduceResult:
     """True if the round was sparse. Its update of the mean then includes the effect of outer
     momentum already."""
     has_buffers: bool = True
-    """False if the model's buffers were not averaged in this round, so that `values` has outdated
-    ones."""
+    """False if the model's buffers were not averaged in this round, so that their part of
+    `values` is outdated."""
 
 
 class MessageChannel(IntEnum):
@@ -193,8 +193,8 @@ class WaitNextGossip:
     """
 
     not_before_s: float
-    """The seconds to wait after the previous exchange was due. The first is due with the rank's
-    first gradient."""
+    """The seconds to wait after the previous exchange was due. The first exchange is due with the
+    rank's first gradient."""
 
 
 @dataclass(frozen=True)

@@ -5,11 +5,12 @@ Here they do so at different moments. Ordinary rounds would mix old and new weig
 momentum, the boost and the gain of sparse rounds would amplify the difference.
 
 1. After a single write, all ranks take the leader's values. A rank that has written neither sends
-   updates nor takes corrections, and says so in its status header. If it is the leader, its weights
-   become the latest mean, from which all others recover in a cycle of fp32 rounds. Any other rank
-   recovers from the current mean, which undoes its write.
-2. If writes recur, nothing is amplified for the rest of the run. A tensor that is written every few
-   steps is no longer watched, so its writes are averaged like local steps.
+   updates nor takes corrections, and reports the write in its status header. If that rank is the
+   leader, its weights become the latest mean, from which all other ranks recover in a cycle of fp32
+   rounds. Any other rank that has written recovers from the current mean, which undoes its write.
+2. If writes recur, outer momentum, the boost and the gain are off for the rest of the run. A tensor
+   that is written every few steps is no longer watched, so its writes are averaged like local
+   steps.
 
 Unfreezing parameters counts as a write. See docs/design/0037-external-writes.md.
 """
@@ -35,14 +36,14 @@ REPEAT_STEPS = 10
 """A tensor that is written twice within this many steps is no longer watched."""
 
 WINDOW_STEPS = 400
-"""Three writes within this many steps count as recurring too. Each discards the outer momentum,
+"""Three writes within this many steps count as recurring. Each write discards the outer momentum,
 which is worth tens of steps, so the run learns faster with the optimizer's own momentum."""
 
 
 class ExternalWrites:
-    """One rank's writes, from their detection until all ranks have the same values again.
+    """Tracks one rank's external writes, from their detection until all ranks have equal values.
 
-    Call its methods under the replica's lock, unless they say that they take it.
+    Call its methods under the replica's lock, unless a method says that it takes the lock.
     """
 
     def __init__(self, store: FragmentStore, recovery: Recovery, counters: RankCounters):
@@ -50,18 +51,18 @@ class ExternalWrites:
         self._recovery = recovery
         self._counters = counters
         self.detector: WriteDetector | None = None
-        """The detector, if writes are detected. The training thread sets it."""
+        """The write detector, or None if detection is off. The training thread sets it."""
         self.pending: set[str] = set()
-        """The tensors whose values on this rank must not be averaged with those of the others."""
+        """The names of the written tensors, which must not be averaged with other ranks' values."""
         self.recurring: deque[TensorSlot] = deque()
         """The tensors whose writes have turned out to recur, for the training thread's warning."""
         self.unmatched: tuple[int, str] | None = None
-        """The step and a tensor of a write that was undone, with none of the leader near it."""
+        """The step and one tensor's name of an undone write that no write of the leader matched."""
         self.too_late: list[str] = []
         """The tensors whose writes were still pending when the final average began."""
-        self._written_steps: dict[str, int] = {}  # the latest write to each tensor
-        self._recent_steps: deque[float] = deque([-math.inf] * 2, maxlen=2)  # of any tensor
-        self._leader_step = -math.inf  # at which this rank learned of the leader's latest write
+        self._written_steps: dict[str, int] = {}  # the step of the latest write to each tensor
+        self._recent_steps: deque[float] = deque([-math.inf] * 2, maxlen=2)  # of the last writes
+        self._leader_step = -math.inf  # when this rank learned of the leader's latest write
 
     @property
     def is_holding(self) -> bool:
@@ -102,7 +103,8 @@ class ExternalWrites:
     def drop_outdated_corrections(self) -> None:
         """Zeroes the residual of the written tensors, on the training thread.
 
-        It belongs to the previous weights, and after a loss spike it would spoil a rollback.
+        That residual belongs to the previous weights, and would spoil a rollback after a loss
+        spike.
         """
         if not self.is_holding:
             return
@@ -114,7 +116,7 @@ class ExternalWrites:
                 entry.views.zero_residual(self.pending)
 
     def report(self) -> None:
-        """Sets this rank's flag for the next round, once its copies hold a pending write."""
+        """Sets the WRITES flag for the next round, once the model's copies hold a pending write."""
         self.collect()
         self._counters.request(RankRequestFlags.WRITES, self.is_holding and self._has_all_copies())
 
@@ -140,7 +142,7 @@ class ExternalWrites:
         self.pending.clear()
 
     def resolve(self, plan: WritePlan) -> None:
-        """Applies the first rule after a round in which a write was reported. Takes the lock."""
+        """Makes this rank take the leader's values after a reported write. Takes the lock."""
         counters = self._counters
         recovery = self._recovery
         is_leader = counters.rank == plan.leader
@@ -157,7 +159,7 @@ class ExternalWrites:
         with self._store.lock:
             if self.pending and counters.local_steps - self._leader_step > WINDOW_STEPS:
                 self.unmatched = counters.local_steps, min(self.pending)
-            # If the leader is lost before this rank has its values, the next one's count instead.
+            # If the leader is lost before its values arrive, the next leader's values count.
             self.pending.update(self._store.layout.slot_names)
         recovery.start(Health.WRITTEN if recovery.is_healthy else recovery.reason)
 

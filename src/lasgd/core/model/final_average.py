@@ -46,7 +46,7 @@ class FinalAverage:
 
     @torch.no_grad()
     def release(self) -> None:
-        """Stores all of z in the residual after the last local step. x is not read afterwards."""
+        """Adds the model to the residual after the last local step. The model is not read again."""
         with self._store.lock:
             if self._store.is_released:
                 return
@@ -60,7 +60,10 @@ class FinalAverage:
 
     @torch.no_grad()
     def release_copies(self) -> None:
-        """Like `release`, but on the communicator. Local steps since the copies are discarded."""
+        """Stores the latest copies of the model in the residual, unless `release` has been called.
+
+        Call it on the communicator thread. Local steps since the copies are discarded.
+        """
         store = self._store
         with self._fences.side_stream(), store.lock:
             self._fences.before_communicator_access()

@@ -1,4 +1,8 @@
-"""The round-robin order in which a replica's fragments are averaged."""
+"""Schedules a replica's fragments: which one each round averages, and when each is copied.
+
+`FragmentCycle` takes the fragments in round-robin order. `CopySchedule` decides how many of the
+upcoming fragments the training thread copies for the communicator after a step.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,8 @@ from lasgd.core.tensors.flat_layout import ModelFragment
 from lasgd.core.tensors.model_reader import ModelReader
 
 READ_TIMEOUT_S = 3600.0
-"""How long an extension waits for the new parameters on MPS. The script may be evaluating, and an
-elastic run continues without this rank meanwhile."""
+"""How long `FragmentCycle.extend` waits to read the new parameters on MPS. The script may be
+evaluating, and an elastic run continues without this rank meanwhile."""
 
 
 class FragmentCycle:
@@ -57,7 +61,7 @@ class FragmentCycle:
     def rejoin(self, position: int, health: Health) -> None:
         """Continues from another member's `position`, and only receives means for a cycle.
 
-        A RETURNING rank keeps the progress that it made meanwhile. A JOINING one copies the mean.
+        A RETURNING rank keeps the progress that it made meanwhile. A JOINING rank copies the mean.
         """
         self.resume_from(position)
         self._recovery.start(health)
@@ -80,13 +84,13 @@ class FragmentCycle:
                 # new parameters.
                 store.switch_to(partition, values, awaits_mean=not self._recovery.is_healthy)
                 store.fences.after_communicator_access()
-                # The ranks may have loaded or trained them differently.
+                # The ranks may have loaded or trained the new parameters differently.
                 self._writes.add(old_names.symmetric_difference(layout.slot_names))
         self._recovery.divergence.reset()
         self.position = len(self._store.fragments) - 1
 
 
-# Decides how many fragments the training thread copies for the communicator after a step.
+# Copies for the communicator
 
 
 ALL_FRAGMENTS = sys.maxsize
@@ -96,19 +100,19 @@ COPIES_PER_ROUND = 8
 every step."""
 
 MAX_STEP_GROWTH = 1.5
-"""The next step is expected to take at most this many times as long as a typical one."""
+"""The next step is expected to take at most this many times as long as a typical step."""
 
 REPEAT_ROUNDS = 8
 CAUTIOUS_ROUNDS = 32
-"""If two of REPEAT_ROUNDS rounds lack their copy, the timetable is ignored for CAUTIOUS_ROUNDS.
-Irregular steps could otherwise make the same fragment miss every cycle."""
+"""If two of REPEAT_ROUNDS rounds lack their copy, the times from `expect_rounds` are ignored for
+CAUTIOUS_ROUNDS rounds. Irregular steps could otherwise make the same fragment miss every cycle."""
 
 
 class CopySchedule:
     """Predicts from the pace of rounds which fragments are sent before the next step boundary.
 
-    A wrong prediction is harmless: a fragment without a copy contributes no update, and sends it
-    one cycle later.
+    A wrong prediction is harmless: a fragment without a copy contributes no update, and its
+    progress is sent one cycle later.
     """
 
     def __init__(self) -> None:
@@ -169,8 +173,8 @@ class CopySchedule:
     def _advance(self) -> int:
         new_rounds = self._rounds - self._counted_rounds
         self._counted_rounds += new_rounds
-        # One more than in the recent steps, because a step may contain one more round than the
-        # previous one.
+        # Copy one fragment more than the recent steps have needed, because a step may contain one
+        # more round than the previous step.
         upcoming = 1 + max(new_rounds, self._rounds_in_previous_step)
         self._rounds_in_previous_step = new_rounds
         if new_rounds:

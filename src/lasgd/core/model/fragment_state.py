@@ -75,8 +75,8 @@ class FragmentState:
     """True while the rank is recovering and has not yet received the other ranks' mean of this
     fragment."""
     lacks_mean: bool = False
-    """True from an extension of the layout or a write to the next mean, while ranks have no common
-    reference for quantization."""
+    """True from an extension of the layout or an external write until the fragment's next mean.
+    Meanwhile, the ranks have no common reference for quantization."""
 
     @property
     def is_pending(self) -> bool:
@@ -85,13 +85,13 @@ class FragmentState:
 
     @property
     def is_readable(self) -> bool:
-        """True if z can be computed without the model."""
+        """True if a snapshot can be taken without reading the model."""
         return self.copied_step is not None or self.state is ResidualState.REPLACEMENT
 
     def move(self, event: str) -> None:
         """Makes the state transition for `event`.
 
-        An illegal one raises InternalError and changes nothing.
+        An illegal transition raises InternalError and changes nothing.
         """
         next_state = MOVES.get((self.state, event))
         if next_state is None:
@@ -111,7 +111,7 @@ class FragmentState:
         self.copied_step = None
 
     def keep_copy_in(self, copies: Mapping[str, Tensor] | None) -> None:
-        """Discards the copy of x, and stores later ones in `copies`, or else in the residual."""
+        """Discards the copy of x, and keeps later copies in `copies`, or else in the residual."""
         self.copies = copies
         self.discard_copy()
 
@@ -209,7 +209,7 @@ class FragmentState:
     def add_correction(self, mean: Tensor, has_buffers: bool = True) -> None:
         """Adds `mean` minus the sent values to the pending corrections.
 
-        Without `has_buffers`, buffers get none.
+        Without `has_buffers`, the model's buffers get no correction.
         """
         views = self.views
         if not has_buffers and not self.is_pending:
@@ -251,7 +251,7 @@ class FragmentState:
         self.add_correction(mean, has_buffers=self.is_readable)
 
     def continue_from(self, previous: Sequence[FragmentState]) -> None:
-        """Inherits the state of the `previous` layout, any of whose fragments it may overlap."""
+        """Inherits the state of all `previous` fragments, any of which it may overlap."""
         states = {old.state for old in previous}
         # If only some fragments hold a replacement, the rank is recovering and will receive the
         # mean of every new fragment anyway.

@@ -8,8 +8,8 @@ With D elements in the model and F in its largest fragment, the store holds:
     send buffer       F   the snapshot of the current round
     staging buffers   F   only for uncompressed copies between a GPU and the host
 
-For a GPU model, all of these are either on the GPU or offloaded to the host (fragment_views.py).
-replica.py says which thread may write each of them.
+For a GPU model, these tensors are either on the GPU or offloaded to the host (fragment_views.py).
+replica.py says which thread may write each tensor.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from lasgd.core.tensors.stream_fences import StagingBuffer, StreamFences
 from lasgd.core.update_rule.latest_mean import LatestMean
 
 TEMPORARY_FRAGMENTS = 6
-"""On a GPU, a round needs up to this many further buffers of F elements for a while."""
+"""On a GPU, a round needs up to this many temporary buffers of the size of a fragment."""
 
 
 def estimate_device_bytes(layout: FlatLayout, fragments: int) -> int:
-    """Returns the most GPU memory that averaging takes unless it is offloaded."""
+    """Returns the peak GPU memory in bytes that averaging takes unless it is offloaded."""
     has_low_precision = any(slot.section is Section.LOW_PRECISION for slot in layout.slots)
     vectors = 3 if has_low_precision or fragments == 1 else 2
     # The send buffer and the previous mean come in addition.
@@ -43,7 +43,7 @@ def estimate_device_bytes(layout: FlatLayout, fragments: int) -> int:
 
 
 class Partition(NamedTuple):
-    """The memory for another layout, before the store switches to it."""
+    """The memory for a new layout, allocated before the `FragmentStore` switches to it."""
 
     states: list[FragmentState]
     residual: Tensor
@@ -66,7 +66,7 @@ class FragmentStore:
         self.is_frozen = False
         """True once merges are disabled because the final average will overwrite the model."""
         self.is_released = False
-        """True once the residual holds all of z, so that the model is no longer needed."""
+        """True once the residual holds the whole weights, so that the model is no longer read."""
         self.copies: dict[str, Tensor] | None = None
         """The copy of each tensor of the model, or None if the residual's memory holds them."""
 
@@ -173,7 +173,7 @@ class FragmentStore:
     # Changes of state, under the lock
 
     def apply(self, entry: FragmentState, skips: Callable[[Tensor], bool] | None) -> None:
-        """Applies a fragment's pending update to the model, except the tensors that it `skips`."""
+        """Applies a fragment's pending update to the model, except where `skips` is true."""
         entry.apply(skips)
         # From now on, the residual's memory may not be free for a copy after a merge.
         if entry.state is ResidualState.REMAINDER:
@@ -191,7 +191,7 @@ class FragmentStore:
         self.is_frozen = True
 
     def mark_released(self) -> None:
-        """Records that the residual holds all of z. This also freezes the store."""
+        """Records that the residual holds the whole weights. This also freezes the store."""
         self.is_frozen = True
         self.is_released = True
 
@@ -215,7 +215,7 @@ class FragmentStore:
     def _needs_own_copies(self, fragments: int) -> bool:
         # A copy in the residual's memory is lost with the next correction. So the latest mean must
         # be there to stand in for it, and a single fragment, which may be corrected before every
-        # snapshot, would never have one. A remainder leaves no room for a copy at all.
+        # snapshot, would never have a copy. A remainder leaves no room for a copy at all.
         fits_in_residual = (
             fragments > 1 and self.latest_mean is not None and not self._has_remainders
         )

@@ -1,4 +1,4 @@
-"""What a replica asks of, and reports to, the program that trains it."""
+"""The callbacks through which a replica queries and notifies the code that trains it."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ class ReplicaHooks:
     may_merge: Callable[[Iterable[ModelFragment]], bool] = lambda pending: True
     """Returns whether the pending corrections may be applied now. Otherwise they are deferred."""
     tensors_in_use: Callable[[], TensorTest | None] = lambda: None
-    """Returns a test for the tensors that a backward pass may still need, or None if there are
-    none. Their corrections stay in the residual."""
+    """Returns a predicate that selects the tensors that a backward pass may still need, or None if
+    it needs no tensor. The corrections of the selected tensors stay in the residual."""
 
     # Called on the communicator thread
 

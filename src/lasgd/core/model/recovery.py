@@ -1,10 +1,10 @@
-"""Decides when a rank must give up its own weights, and tracks its recovery from the others' mean.
+"""Decides when a rank must discard its weights, and tracks its recovery from the other ranks' mean.
 
     healthy ──start──> recovering ──all fragments have a mean──> recovered ──merge──> healthy
 
 A recovering rank sends zeros of weight 0, and stores each mean in its residual. Nothing is applied
-until all fragments have one, so the model never mixes good weights with bad ones. A rank that joins
-or returns catches up in the same way. health.py has the reasons and the divergence test.
+until all fragments have a mean, so the model never mixes good weights with bad ones. A rank that
+joins or returns catches up in the same way. health.py has the reasons and the divergence test.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from lasgd.core.model.hooks import ReplicaHooks
 from lasgd.core.status.health import DivergenceDetector, Health
 
 MAX_PEAK_GROWTH = 2.0
-"""If the largest weight of a fragment grows by more in one cycle, its drift is measured exactly."""
+"""If the largest weight of a fragment grows by more than this factor in one cycle, the fragment's
+drift is measured exactly instead of from a sample."""
 
 
 class Recovery:
@@ -51,7 +52,7 @@ class Recovery:
     def check_snapshot(self, entry: FragmentState, peak: float) -> None:
         """Starts a recovery if the weights to send hold NaN or Inf, or have drifted too far.
 
-        `peak` is their `FragmentStore.peak`.
+        `peak` is the largest magnitude of these weights (`FragmentStore.peak`).
         """
         if peak == math.inf:
             self.start(Health.NOT_FINITE)
@@ -80,7 +81,7 @@ class Recovery:
     def may_roll_back(self, step: int) -> bool:
         """Returns whether the script may still undo the NaN or Inf in the copy from `step`.
 
-        It has time for that until its next step.
+        The script has until its next step to do so.
         """
         if self._first_invalid_step is None:
             self._first_invalid_step = step
@@ -111,7 +112,7 @@ class Recovery:
         entry.await_mean(False)
 
     def cancel_if_usable(self) -> None:
-        """Lets a finite rank continue with its own weights, because no rank has better ones."""
+        """Cancels the recovery of a rank with finite weights, because no rank has better ones."""
         if self.reason in (Health.DIVERGED, Health.WRITTEN):
             self.start(Health.HEALTHY)
 

@@ -1,8 +1,8 @@
 """One rank's copy of the model (x) and its residual (r), the corrections not yet applied to x.
 
 The model is treated as one flat vector, which is cut into fragments. A round averages one fragment,
-and a cycle is one round for each of them. The rank contributes z = x + r to each mean m. The
-training thread owns x, and a background thread, the communicator, runs the rounds:
+and a cycle is one round for each fragment. The rank contributes z = x + r to each mean m.
+The training thread owns x, and a background thread, the communicator, runs the rounds:
 
     snapshot        s = copy of x + r          communicator, when a round begins
     correct         r <- r + (m - s)           communicator, when m arrives
@@ -16,7 +16,7 @@ Why an outdated snapshot s is harmless, even if it is just the latest mean:
     steps that are missing from s stay in x, and enter a later snapshot.
 
 A rank that has diverged, or has missed rounds, is recovering. It sends zeros of weight 0 for one
-cycle, collects the other ranks' means in r, and then merges all of them at once.
+cycle, collects the other ranks' means in r, and then merges these means at once.
 
 The two threads share these tensors, under the lock of the replica's `FragmentStore`:
 
@@ -31,11 +31,11 @@ The copy of a fragment usually lives in the memory of its r, which is free from 
 next correction. That correction overwrites it. Where this is not possible, the copies get their own
 memory (`store.copies`). External writes are changes of x that no optimizer has made.
 
-The lock is held for one pass over a fragment. If it is taken at a step boundary, the training
-thread leaves the merge and the hand-over to the next boundary.
+The lock is held for one pass over a fragment. If the communicator holds it at a step boundary, the
+training thread leaves the merge and the hand-over to the next boundary.
 
 On a GPU the lock orders only the launches of kernels, and `fences` order their execution. On a CPU
-they do nothing. They enclose the accesses to shared tensors:
+the fences do nothing. They enclose the accesses to shared tensors:
 
     communicator      before_communicator_access                       ... after_communicator_access
     training thread   before_training_access or before_direct_access   ... after_training_access
@@ -77,7 +77,7 @@ class Replica:
     """Takes snapshots of one rank's model for averaging, and stores and applies the corrections.
 
     Ordinary training uses four methods: `snapshot_of_copy`, `correct`, `merge` and `hand_over`.
-    Everything else is the job of a part:
+    Everything else is delegated to these attributes:
 
         store           the shared memory and its lock               fragment_store.py
         cycle           which fragment is next                       fragment_cycle.py
@@ -96,7 +96,7 @@ class Replica:
         sends_from_device: Whether snapshots and means stay on the residual's device, because the
             averager compresses them there.
         hooks: Callbacks into the runtime. They can postpone a merge or limit the outer momentum,
-            and they learn of each mean, merge and recovery. The defaults do none of that.
+            and are notified of each mean, merge and recovery. The default hooks do nothing.
     """
 
     def __init__(
@@ -150,12 +150,11 @@ class Replica:
         There are three cases:
 
             the fragment has a usable copy   s = copy of x + r
-            it has none                      s = m', the latest mean, with `has_update` False
+            the fragment has no usable copy  s = m', the latest mean, with `has_update` False
             the rank is recovering           s = 0, with weight 0
 
-        `momentum` is as in `correct`, and `exponents` are the agreed scales (scales.py).
-        After an external write, no copy is usable. The result is valid
-        until the next snapshot.
+        `momentum` is as in `correct`, and `exponents` are the agreed scales (scales.py). After an
+        external write, no copy is usable. The result is valid until the next snapshot.
         """
         store = self.store
         with self.fences.side_stream():
@@ -177,8 +176,8 @@ class Replica:
                 latest = store.latest_mean_of(fragment)
                 entry.read_mean(latest, self.counters.local_steps)  # s <- m'
 
-            # A recovering rank sends zeros instead of either (`_create_input`). It counts as having
-            # an update, so that it resumes with the same outer momentum as the others.
+            # A recovering rank sends zeros in both cases (`_create_input`). It counts as having an
+            # update, so that it resumes with the same outer momentum as the other ranks.
             has_update = is_usable or self.is_recovering
             return self._create_input(entry.views, momentum, exponents, has_update)
 
@@ -189,9 +188,10 @@ class Replica:
         momentum: float = 0.0,
         exponents: Mapping[str, int] | None = None,
     ) -> AllReduceInput:
-        """Like `snapshot_of_copy`, but reads x. Training thread only, unless x has been released.
+        """Returns the snapshot s = x + r of a fragment, reading x from the model itself.
 
-        The final average and the blocking baselines use it.
+        Call it on the training thread, unless x has been released (`FinalAverage.release`). The
+        final average and the blocking baselines use it. The arguments are as in `snapshot_of_copy`.
         """
         entry = self.store.states[fragment.index]
         if not self.store.is_released:
@@ -210,7 +210,7 @@ class Replica:
         return AllReduceInput(self.store.residual[:0], weight=float(not self.is_recovering))
 
     def _check_copy(self, entry: FragmentState, exponents: Mapping[str, int]) -> bool:
-        """Starts a recovery if the snapshot has diverged. Returns False if it must not be used."""
+        """Starts a recovery if the snapshot has diverged. Returns whether the copy may be used."""
         if self.is_recovering:  # its values are not sent anyway
             return True
         peak = self.store.peak(entry.views.sent)
@@ -230,7 +230,7 @@ class Replica:
         exponents: Mapping[str, int] | None,
         has_update: bool,
     ) -> AllReduceInput:
-        """Describes the snapshot in the send buffer. Call it on the side stream."""
+        """Wraps the snapshot in the send buffer for the all-reduce. Call it on the side stream."""
         is_recovering = self.is_recovering
         if is_recovering:
             views.sent.zero_()  # weight 0 alone would not keep NaN out of the sum
@@ -280,7 +280,7 @@ class Replica:
         """
         if isinstance(outcome, FailedResponse):
             return
-        if outcome.values is None:  # all ranks had weight 0, or this one cannot decode the mean yet
+        if outcome.values is None:  # all weights were 0, or this rank cannot decode the mean yet
             self.recovery.cancel_if_usable()
             return
         entry = self.store.states[fragment.index]
@@ -320,7 +320,7 @@ class Replica:
     def _report_mean(
         self, views: FragmentViews, mean: Tensor, momenta: Momenta, is_sparse: bool
     ) -> None:
-        """Offers the plain mean to the `on_mean` hook, as a function that it need not call."""
+        """Passes the `on_mean` hook a function that returns the unamplified mean on demand."""
         latest = self.latest_mean
         if is_sparse and latest is not None:
             # A sparse round has multiplied the update of the mean by its gain.
@@ -336,7 +336,7 @@ class Replica:
         boost: float,
         momentum: float,
     ) -> Tensor:
-        """Adds the boost to both m and m', and returns m. Sparse rounds get none."""
+        """Adds the boost to both m and m', and returns m. Sparse rounds get no boost."""
         if outcome.is_sparse:
             boost = 0.0
         if self.latest_mean is not None:
@@ -396,7 +396,7 @@ class Replica:
             if replaces_model:  # any external writes are gone with the old weights
                 self.writes.pending.clear()
             # Copies with their own memory are renewed now, because there may be no latest mean to
-            # send in their place. Those in the memory of r are left to `hand_over`.
+            # send in their place. Copies in the memory of r are left to `hand_over`.
             if store.copies is not None:
                 self._copy(pending)
             self.fences.after_training_access()
@@ -448,7 +448,7 @@ class Replica:
 
     @torch.no_grad()
     def renew_copies(self) -> None:
-        """Copies the whole model again, if copies are enabled. It may block, as `hand_over_all`."""
+        """Copies the whole model again, if copies are enabled. It may block."""
         if not self.store.uses_copies:
             return
         with self.store.lock:
@@ -472,7 +472,7 @@ class Replica:
             flat = torch.empty(self.layout.size, dtype=self.layout.dtype)
         return self.store.read_model(flat)
 
-    # Only for baselines that average gradients. The replica of DDP overrides these.
+    # Only for baselines that average gradients. `GradientSyncedReplica` overrides both methods.
 
     def gradient(self) -> AllReduceInput:
         """Returns a flat copy of the gradients and the buffers, for synchronous SGD."""
@@ -492,7 +492,7 @@ class Replica:
 
     @property
     def fragments(self) -> list[ModelFragment]:
-        """The ranges of the flat vector, of which each round averages one."""
+        """The ranges into which the flat vector is cut. A round averages one fragment."""
         return self.store.fragments
 
     @property
@@ -520,30 +520,28 @@ class Replica:
 
 
 def _momenta(fragment: ModelFragment, momentum: float, limit: Callable[[Tensor], float]) -> Momenta:
-    """Gives each parameter of a fragment the round's `momentum`, but at most its own `limit`."""
+    """Gives each parameter of a fragment the round's `momentum`, capped at its `limit`."""
     runs: list[tuple[int, float]] = []
     for rows in fragment.rows if momentum else ():
         if rows.slot.section is Section.BUFFER:
             continue
         beta = min(momentum, limit(rows.slot.tensor()))
-        # Neighbours with the same momentum form one run, which takes fewer kernels.
+        # Neighbours with the same momentum form one range, which takes fewer kernels.
         if runs and runs[-1][1] == beta:
             runs.pop()
         runs.append((rows.end - fragment.begin, beta))
     return runs
 
 
-# Copies a model's gradients to and from a flat vector, for synchronous SGD.
-#
-# Both functions run on the training thread, and need a store with a single fragment. The mean
-# passes through the residual's memory, which must not hold a correction.
+# Flat gradients, for synchronous SGD
 
 
 @torch.no_grad()
 def read_gradients(store: FragmentStore) -> AllReduceInput:
     """Returns a flat copy of all gradients (zeros for missing ones), followed by the buffers.
 
-    If any value is NaN or Inf, it returns zeros of weight 0.
+    If any value is NaN or Inf, it returns zeros of weight 0. Call it on the training thread, with a
+    store that has a single fragment.
     """
     (entry,) = store.states
     views = entry.views
@@ -567,7 +565,11 @@ def read_gradients(store: FragmentStore) -> AllReduceInput:
 
 @torch.no_grad()
 def write_gradients(store: FragmentStore, mean: Tensor) -> None:
-    """Writes the flat `mean` into every parameter's `.grad`, and into the buffers."""
+    """Writes the flat `mean` into every parameter's `.grad`, and into the buffers.
+
+    Call it on the training thread, with a store that has a single fragment. The mean passes through
+    the residual's memory, which must not hold a correction.
+    """
     (entry,) = store.states
     views = entry.views
     with store.fences.side_stream():

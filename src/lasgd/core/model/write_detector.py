@@ -2,7 +2,7 @@
 
 Loading weights, masking, clamping and rolling back are such writes. The detector takes a
 fingerprint of the model at the end of each optimizer step, and compares it at the start of the
-next. Weights that were swapped out and restored in between do not count.
+next step. Weights that were swapped out and restored in between do not count.
 
 A fingerprint holds all elements of a small tensor, and a sample of a large one. Two things reveal a
 write that misses the sample:
@@ -28,7 +28,7 @@ from lasgd.core.collectives.codec_implementations import CPU_TILE_SIZE
 from lasgd.core.tensors.flat_layout import FlatLayout, MemoryWatch, Section, TensorSlot
 
 RELATIVE_TOLERANCE = 1e-6
-"""Smaller changes are rounding errors, as from undoing a perturbation."""
+"""Relative changes below this count as rounding errors, such as from undoing a perturbation."""
 
 MAX_SMALL_ELEMENTS = 512
 """A tensor of up to this size is compared whole."""
@@ -36,20 +36,23 @@ MIN_SAMPLED_ELEMENTS = 128
 """A sample has at least this many elements."""
 MIN_ROW_ELEMENTS = 64
 MAX_SAMPLED_ROWS = 2**18
-"""A sample has an element of every row, unless the rows are shorter or more numerous than this."""
+"""A sample has an element of every row, unless the rows are shorter than MIN_ROW_ELEMENTS or more
+numerous than MAX_SAMPLED_ROWS."""
 STRIDE_FACTOR = 0.8541
-"""A stride near the length of a row would sample only a diagonal band. With this factor, any seven
-consecutive rows cover the columns evenly, and the following ones fill the gaps."""
+"""The factor by which a sample's stride is shortened. A stride near the length of a row would
+sample only a diagonal band. With this factor, any seven consecutive rows cover the columns evenly,
+and the following rows fill the gaps."""
 
 FIRST_FULL_FINGERPRINTS = 8
 FULL_INTERVAL = 37
 MAX_ALWAYS_SUMMED_ELEMENTS = 2**17
-"""All tensors are summed in the first fingerprints, then at this interval, and always in a model of
-this size. The interval is prime, so that it does not keep missing a periodic write."""
+"""All tensors are summed in the first FIRST_FULL_FINGERPRINTS fingerprints, then at every
+FULL_INTERVAL-th, and always in a model of at most MAX_ALWAYS_SUMMED_ELEMENTS. The interval is
+prime, so that it does not keep missing a periodic write."""
 
 MAX_SUMMED_ELEMENTS = 2**24
-"""Of a larger embedding table with sparse gradients, only evenly spaced rows are summed, because
-reading all of it would take far longer than the step."""
+"""If an embedding table with sparse gradients has more elements than this, only evenly spaced rows
+are summed, because reading the whole table would take far longer than the step."""
 
 
 class _Fingerprint(NamedTuple):
@@ -68,15 +71,15 @@ class _Comparison(NamedTuple):
 class WriteDetector:
     """Finds the tensors that change between `accept` and `check`, which the training thread calls.
 
-    On a GPU, a check synchronizes only if PyTorch's version counters show a write. They miss writes
-    through `.data`, which are known once the GPU has reached the check.
+    On a GPU, a check synchronizes only if PyTorch's version counters show a write. The counters
+    miss writes through `.data`, which are detected once the GPU has reached the check.
     """
 
     def __init__(self, layout: FlatLayout, ignored: Iterable[str] = ()):
-        """Accepts the model's current values."""
+        """Takes the first fingerprint of the model's current values."""
         self.layout = layout
         self.ignored = {*ignored, *(slot.name for slot in layout.slots if slot.is_statistic)}
-        """The names of the tensors that are not watched. Any thread may add to them."""
+        """The names of the tensors that are not watched. Any thread may add names."""
         self._always_summed: set[str] = set()  # any thread may add to it too
         self._comparisons: deque[_Comparison] = deque()
         self._num_ignored = -1
@@ -121,7 +124,7 @@ class WriteDetector:
             comparison.values.wait()
 
     def pop_writes(self) -> Iterator[list[TensorSlot]]:
-        """Yields the changed tensors of each completed check that has found any. It never waits.
+        """Yields the changed tensors of each completed check that found a write. It never waits.
 
         Any thread may call it, but only one at a time.
         """
@@ -197,15 +200,15 @@ class _Fingerprinter:
     def find_changed(
         self, before: np.ndarray, after: np.ndarray, summed: Sequence[int]
     ) -> tuple[set[int], set[int]]:
-        """Returns the indices of the tensors whose samples differ, and of those whose sums do.
+        """Returns two sets of indices: of tensors whose samples differ, and whose sums differ.
 
-        Rounding errors are no difference.
+        Rounding errors do not count as changes.
         """
         by_sample = set()
         by_sum = set()
         if np.array_equal(before, after):
             return by_sample, by_sum
-        # A rollback from NaN or Inf is a write. Becoming NaN is none, as it starts a recovery.
+        # A rollback from NaN or Inf is a write. Becoming NaN is not, as it starts a recovery.
         before = np.nan_to_num(before.astype(np.float64), posinf=0.0, neginf=0.0)
         change = np.nan_to_num(np.abs(after - before), posinf=0.0)
         excess = change / RELATIVE_TOLERANCE - np.abs(before)
@@ -225,7 +228,7 @@ class _Fingerprinter:
 
     @torch.inference_mode(False)
     def _create_views(self) -> None:
-        """Creates views of the tensors, which stay valid while those keep their addresses."""
+        """Creates views of the tensors, which stay valid until a tensor's address changes."""
         samples = []
         tensors = []
         for slot in self.slots:
@@ -242,7 +245,7 @@ class _Fingerprinter:
 
 
 def _sample(flat: Tensor, rows: int) -> Tensor:
-    """Returns a view of evenly spaced elements of a tensor that has so many `rows`."""
+    """Returns a view of evenly spaced elements of a flattened tensor with `rows` rows."""
     size = len(flat)
     stride = size // MIN_SAMPLED_ELEMENTS
     if MIN_ROW_ELEMENTS <= size // rows < stride and rows <= MAX_SAMPLED_ROWS:
@@ -262,7 +265,7 @@ def _is_large(slot: TensorSlot) -> bool:
 def _sum_on_cpu(values: Tensor, dtype: torch.dtype) -> Tensor:
     if values.dtype == dtype:
         return values.sum()
-    # A CPU converts a 16-bit tensor before it sums it, which for a whole one fragments the heap.
+    # A CPU converts a 16-bit tensor before summing it. Converting it whole would fragment the heap.
     rows = max(1, CPU_TILE_SIZE * len(values) // values.numel())
     return torch.stack([part.sum(dtype=dtype) for part in values.split(rows)]).sum()
 

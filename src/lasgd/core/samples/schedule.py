@@ -6,7 +6,7 @@ round then updates the schedule from the ranks' reports, with the same result on
 
     trained samples             leave the rank's queue
     a rank is nearly finished   it takes unreserved samples from the ends of the other queues
-    a rank is lost or has left  its queue is divided among the others
+    a rank is lost or has left  its queue is divided among the other ranks
 
 A rank can compute its share of all future epochs by itself, so late or failed rounds never leave it
 without data. A sample is never skipped, because it leaves the schedule only when a rank reports it
@@ -61,7 +61,7 @@ class ScheduleState(TypedDict):
 class SamplerReport(NamedTuple):
     """One rank's input to the schedule, sent in the status header of every round.
 
-    Counts refer to its queue.
+    The counts refer to the rank's queue of samples.
     """
 
     trained: int = 0  # how many samples at the front of the queue it has trained on
@@ -80,7 +80,7 @@ class SampleSchedule:
     """
 
     dataset: tuple[int, int]
-    """The size of the dataset and the seed of its order. They must be equal on all ranks."""
+    """The size of the dataset and the seed of its order. Both must be equal on all ranks."""
     epoch: tuple[int, int]
     """The samples per epoch, as a numerator and a denominator."""
     limit: int | None
@@ -88,7 +88,7 @@ class SampleSchedule:
     speeds: Mapping[int, tuple[int, float]]
     """The samples and seconds per optimizer step of each rank that takes samples."""
     queues: Mapping[int, Ranges] = field(default_factory=dict)
-    """The untrained positions of each rank, in training order. No range crosses the boundary of a
+    """The untrained positions of each rank, in training order. No range crosses the boundary of an
     epoch."""
     unassigned: Ranges = ()
     """Untrained positions below `frontier` that no rank has."""
@@ -163,11 +163,11 @@ class SampleSchedule:
         return ((position + 1) * denominator - 1) // numerator
 
     def _in_epoch_order(self, ranges: Ranges) -> Ranges:
-        """Returns `ranges` sorted by epoch. Those of one epoch keep their order."""
+        """Returns `ranges` sorted by epoch. The ranges of one epoch keep their order."""
         return tuple(sorted(ranges, key=lambda span: self.epoch_end(span[0])))
 
     def extended(self, rank: int, samples: int) -> SampleSchedule:
-        """Returns the schedule with enough further epochs divided to give `rank` `samples`."""
+        """Returns the schedule with more epochs divided, until `rank` has `samples` queued."""
         if rank not in self.speeds:
             return self
         schedule = self
@@ -281,7 +281,7 @@ class SampleSchedule:
     ) -> SampleSchedule:
         """Divides the unreserved positions from `begin` to `end` among `ranks`.
 
-        Each keeps the front of its queue.
+        Each rank keeps the front of its queue.
         """
         # Each queue has three parts, of which only the middle one is divided anew.
         before: dict[int, Ranges] = {}

@@ -1,1 +1,1 @@
-"""What each rank reports in every round, and the weights in the mean that follow from it."""
+"""The status that each rank reports in every round, and the ranks' weights in the mean."""

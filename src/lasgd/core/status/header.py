@@ -1,7 +1,10 @@
-"""The columns of the status header, which every round all-reduces.
+"""The status header, which every round all-reduces: its columns, and how to fill and read them.
 
-The header is a table with one row per rank. It is float64, because float32 cannot represent sample
-counts above 2^24 exactly.
+The header is a table with one row per member. It is float64, because float32 cannot represent
+sample counts above 2^24 exactly.
+
+Each rank fills only its own row. The sum of all ranks' headers is the status table. All ranks
+receive the same table, so the functions that read it return the same values on every rank.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ class RankStatusField(IntEnum):
     """The columns from which all ranks derive the run's progress and schedule."""
 
     SAMPLES = 0  # samples processed since this rank was started
-    LOCAL_STEPS = 1  # local steps taken since then
+    LOCAL_STEPS = 1  # local steps taken since this rank was started
     STEP_S = 2  # seconds per local step; 0: not known yet
     # Seconds to the end of the latest round from when it was due, or else from when the rank
     # entered it; 0: not known yet
@@ -47,7 +50,7 @@ STATISTIC_COLUMNS = {
 
 
 class RankMetricField(IntEnum):
-    """The columns for checks. They never affect training."""
+    """The columns for the usage checks, which only warn and never affect training."""
 
     # hash of the rank's first batch; 0: unknown
     FIRST_BATCH = len(RankStatusField) + len(STATISTIC_COLUMNS)
@@ -174,10 +177,7 @@ def own_header(members: Sequence[int], rank: int, row: Sequence[float]) -> Tenso
     return torch.from_numpy(table)
 
 
-# Reads the status table: the summed status header of a round, with one row per member.
-#
-# header.py defines the columns. All ranks receive the same table, so these functions return
-# the same values on all of them.
+# Reading the status table
 
 
 MAX_FIRST_STEP_S = 2.0
@@ -224,7 +224,7 @@ def typical_step_s(table: np.ndarray) -> float:
 
 
 def previous_round_s(table: np.ndarray) -> float:
-    """Returns the duration of the round before this one, or 0 if no rank has measured it."""
+    """Returns the duration of the round before that of `table`, or 0 if no rank has measured it."""
     # The minimum, because the rank that entered the round last did not wait for any other.
     return min(_measured_values(table[:, RankStatusField.ROUND_S]), default=0.0)
 
@@ -237,7 +237,7 @@ def round_cpu_steps(table: np.ndarray) -> float:
 
 
 def samples_per_s_by_rank(table: np.ndarray) -> np.ndarray:
-    """Returns each rank's throughput during its steps, or 0 if it has not measured one."""
+    """Returns each rank's throughput during its steps, or 0 if it has not timed a step."""
     steps = table[:, RankStatusField.LOCAL_STEPS]
     step_s = table[:, RankStatusField.STEP_S]
     is_known = (steps > 0) & (step_s > 0)
@@ -264,7 +264,7 @@ def combined_speed(table: np.ndarray) -> float:
 
 
 def shared_datasets(table: np.ndarray, members: Sequence[int]) -> dict[str, tuple[int, int]]:
-    """Returns the argument of `check_datasets`, or nothing if no rank shares its dataset."""
+    """Returns each rank's dataset for `check_datasets`; empty if no rank shares its dataset."""
     columns = table[:, SAMPLER_COLUMN:_REPORT_COLUMN]
     if not columns.any():
         return {}

@@ -1,10 +1,13 @@
-"""Health states of a replica, and early detection of divergence.
+"""Health states of a replica, early detection of divergence, and a test for persistent drift.
 
 A diverging rank eventually holds NaN or Inf, but a few rounds with its large, finite values in the
 mean already damage all ranks. Its drift, the distance of the weights that it sends from the
 previous mean, reveals the problem in time. Drift is compared with earlier values of the same rank:
 ranks may differ in speed, batch size and data, but one rank's drift rarely changes much from one
 average to the next.
+
+`PersistenceTest` finds drift that keeps its direction, as when a rank's data is unlike that of the
+other ranks.
 """
 
 from __future__ import annotations
@@ -58,8 +61,8 @@ MAX_RELATIVE_DRIFT = 0.5
 all earlier drift."""
 
 WARM_UP_STEPS = 20
-"""In its first steps, a rank is reset only for NaN or Inf, because its learning rate may be rising
-from zero."""
+"""In this many first steps, a rank is reset only for NaN or Inf, because its learning rate may be
+rising from zero."""
 
 DECAY = 0.9
 """The decay per cycle of a fragment's maximum drift and of the step count by which drift is
@@ -73,13 +76,13 @@ class DivergenceDetector:
 
     Drift is divided by the local steps since the fragment's previous round. Some drift is outer
     momentum from earlier steps: after an outage of a thousand steps, the mean keeps moving fast for
-    a while. The divisor is therefore at least `DECAY` times the previous one, and the maximum does
-    not decay in a round in which that bound applies. A rank that took no local step is never
+    a while. The divisor is therefore at least `DECAY` times the previous divisor, and the maximum
+    does not decay in a round in which that bound applies. A rank that took no local step is never
     flagged, because only outer momentum has moved it.
 
     A fragment that has barely moved yet, for example behind zero-initialized weights, may drift as
-    far as a typical one. A rarely used expert or head causes sudden drift as well, but of a size
-    that the run has had before.
+    far as a typical fragment. A rarely used expert or head causes sudden drift as well, but of a
+    size that the run has had before.
     """
 
     def __init__(self) -> None:
@@ -94,7 +97,7 @@ class DivergenceDetector:
     ) -> bool:
         """Records a fragment's distance from the previous mean, and checks it for divergence.
 
-        A `drift` of NaN means unknown and is ignored. An infinite one always counts as divergence.
+        A `drift` of NaN means unknown and is ignored. Infinite drift always counts as divergence.
         `norm` returns the norm of the fragment's previous mean.
         """
         if math.isnan(drift):
@@ -142,20 +145,24 @@ class DivergenceDetector:
         self._history.clear()
 
 
-# Tests whether a sequence of vectors keeps its direction, which noise does not.
-#
-# It is a cumulative sum test (E. S. Page, "Continuous Inspection Schemes", 1954) on the cosine
-# similarity of each vector with the one before the last. Neighbors would share stale updates.
+# Persistent drift
 
 
 MAX_COSINE = 0.25
-"""Larger cosines add to the evidence, by at most 1 each. Smaller ones subtract from it."""
+"""In `PersistenceTest`, cosines above this add to the evidence, by at most 1 each. Smaller cosines
+subtract from it."""
 THRESHOLD = 3
-"""The evidence must exceed this times the logarithm of the length, so long runs need more."""
+"""In `PersistenceTest`, the evidence must exceed this times the logarithm of the number of vectors,
+so long runs need more evidence."""
 
 
 class PersistenceTest:
-    """Receives vectors of integers, so that all machines compute the same result."""
+    """Tests whether a sequence of vectors keeps its direction, which noise does not.
+
+    It is a cumulative sum test (E. S. Page, "Continuous Inspection Schemes", 1954) on the cosine
+    similarity of each vector with the vector before the last. Consecutive vectors would share stale
+    updates. The vectors must hold integers, so that all machines compute the same result.
+    """
 
     def __init__(self) -> None:
         self._vectors: deque[np.ndarray] = deque(maxlen=2)
@@ -163,7 +170,7 @@ class PersistenceTest:
         self._evidence = 0.0
 
     def add(self, vector: np.ndarray) -> bool:
-        """Adds the next vector, and returns whether the latest ones keep their direction."""
+        """Adds the next vector, and returns whether the latest vectors keep their direction."""
         self._length += 1
         if self._length > 2:
             earlier = self._vectors[0]

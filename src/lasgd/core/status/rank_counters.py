@@ -18,11 +18,11 @@ RECENT_MERGES = 10
 """The approximate window, in merges, of the moving average of staleness."""
 
 RECENT_ROUNDS = 4
-"""The approximate window of the moving average of a round's CPU time."""
+"""The approximate window, in rounds, of the moving average of a round's CPU time."""
 
 
 class RankRequestFlags(IntFlag):
-    """The actions that one rank can request from all, in the status header of a round."""
+    """The actions that one rank can request from all ranks, in the status header of a round."""
 
     END = 1  # stop the run early
     CHANGE = 2  # reconfigure the group after this round, because a rank wants to join or leave
@@ -35,8 +35,8 @@ class RankRequestFlags(IntFlag):
     NO_UPDATE = 256
     RESCALE = 512  # agree on the scales at which the updates of each tensor are compressed
     CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
-    WRITES = 2048  # take this rank's weights or undo its write, because its script has made one
-    RECURRING_WRITES = 4096  # amplify nothing, because this rank's script keeps writing
+    WRITES = 2048  # take this rank's weights or undo its write, because its script has written
+    RECURRING_WRITES = 4096  # stop outer momentum, because this rank's script keeps writing
     ENCRYPTED = 8192  # quantize even if the CPU is busy, because this rank encrypts what it sends
 
 
@@ -133,7 +133,10 @@ class RankCounters:
     # Events
 
     def add_samples(self, samples: int) -> None:
-        """Corrects the sample count, in which each step has `batch_size`. It may be negative."""
+        """Corrects the sample count, which assumes `batch_size` samples per step.
+
+        `samples` may be negative.
+        """
         self.samples += samples
 
     def add_wait(self, seconds: float) -> None:
@@ -223,9 +226,9 @@ SHARED_STATISTICS = {
     "waited_s": SharedStatistic(lambda counters: counters.waited_s, limit=MAX_SECONDS),
     "loss": SharedStatistic(lambda counters: counters.loss, limit=math.inf, initial=math.nan),
 }
-"""Each entry adds a column to the status header, and fills the field of `RankStats` with its name
-with a float. Ranks compare these names when they connect, so a new one needs no new protocol
-version."""
+"""The statistics that ranks share. Each adds a column to the status header, and fills the float
+field of `RankStats` with the same name. Ranks compare these names when they connect, so a new
+statistic needs no new protocol version."""
 
 
 IntervalCallback = Callable[[str, float, float], None]

@@ -1,4 +1,7 @@
-"""Weights the ranks by their speed, so that slow ranks add to a fast one instead of diluting it.
+"""Weights the ranks by their speed or by their data shard, as a part of `SharedRunState`.
+
+`ShardWeighting` gives every rank's data the same weight. `SpeedWeighting`, described below, lets
+slow ranks add to the progress of a fast rank instead of diluting it.
 
 A plain mean of n replicas moves by 1 / n of every local step. That suits n equal ranks, but one
 fast rank among slow ones then makes only a fraction of the progress that it would make alone. With
@@ -15,14 +18,13 @@ rules of outer_momentum.py. Equal ranks have w_i = f_i = 1 and N = n, and a rank
 approaches w_i = f_i = N = 1. docs/explanation/theory.md derives the square root.
 
 Outer momentum makes local steps several times shorter than the user's, which leaves room for f_i.
-Without it, SGD can diverge at a slightly higher learning rate. f_i then has a far lower limit.
+Without outer momentum, SGD can diverge at a slightly higher learning rate, so f_i then has a far
+lower limit.
 
 A rank is slower only if both its recent step count and its reported step time say so. The count
 alone would discount the steps of a rank that has just paused, and the step time alone would trust
-any report. A rank without new weights has the speed of its count, so one that pauses stops diluting
-the others.
-
-It is a part of `SharedRunState`.
+any report. For a rank without new weights, only the step count decides, so a rank that pauses stops
+diluting the other ranks' progress.
 """
 
 from __future__ import annotations
@@ -36,17 +38,16 @@ import numpy as np
 from lasgd.core.status.header import RankStatusField, typical_step_s, unhealthy_ranks
 from lasgd.core.status.rank_counters import RankRequestFlags
 
-# Counts each rank's recent local steps from the totals in the status table.
-
-
 MIN_DECAY = 0.75
-"""However long a round is, it keeps this share of the counts, so that they span about a cycle."""
+"""The smallest share of the recent step counts that a round keeps, however long it is, so that the
+counts span about a cycle."""
 
 
 class RecentSteps:
-    """Step counts with exponential forgetting, which are equal on all ranks.
+    """Counts each rank's recent local steps from the totals in the status table.
 
-    Time is measured in steps, so nothing is forgotten while all ranks pause.
+    The counts decay exponentially, and are equal on all ranks. Time is measured in steps, so
+    nothing is forgotten while all ranks pause.
     """
 
     def __init__(self, window_steps: float, initial_steps: float = 0.0):
@@ -59,14 +60,14 @@ class RecentSteps:
         """The recent steps of each rank."""
 
     def update(self, totals: Mapping[int, float]) -> dict[int, float]:
-        """Takes the `totals` of the ranks that count, and returns the steps since the last call."""
+        """Records the ranks' step `totals`, and returns each rank's steps since the last call."""
         new_steps = {}
         for rank, total in totals.items():
             new_steps[rank] = max(0.0, total - self.totals.get(rank, total))
         mean_steps = math.fsum(new_steps.values()) / len(new_steps)
         decay = max(MIN_DECAY, self._window_steps / (self._window_steps + mean_steps))
 
-        # A new member starts with the average of the others.
+        # A new member starts with the average of the other members.
         typical = self._initial_steps
         if self.counts:
             typical = math.fsum(self.counts.values()) / len(self.counts)
@@ -94,17 +95,18 @@ WINDOW_STEPS = 20.0
 INITIAL_STEPS = 6.0
 """Every rank is credited with this many steps at first, so that the first few decide nothing."""
 MIN_TIMED_STEPS = 4
-"""The step time of a rank with fewer steps may be that of a warm-up or a compilation."""
+"""The steps that a rank must take before its step time counts. Earlier steps may include a warm-up
+or a compilation."""
 
 EQUAL_SPEED = 0.75
 """A rank that reaches this fraction of the highest speed counts as equally fast."""
 
 MIN_TOTAL_WEIGHT = 0.25
 """No weight is below this divided by the world size. That limits how far a rank can dominate the
-others with steps that take no time."""
+other ranks with steps that take no time."""
 MAX_LR_SCALE = 4.0
 MAX_LR_SCALE_WITHOUT_MOMENTUM = 1.25
-"""The limits of f_i with and without outer momentum."""
+"""The limits of a rank's learning rate factor with and without outer momentum."""
 
 
 class LocalScaling(NamedTuple):
@@ -129,7 +131,7 @@ class SpeedWeighting:
     """
 
     def __init__(self, is_enabled: bool, has_outer_momentum: bool = True):
-        """Unless it `is_enabled`, all ranks count as equally fast."""
+        """If `is_enabled` is False, all ranks count as equally fast."""
         self._is_enabled = is_enabled
         self._max_lr_scale = MAX_LR_SCALE if has_outer_momentum else MAX_LR_SCALE_WITHOUT_MOMENTUM
         self._recent = RecentSteps(WINDOW_STEPS, INITIAL_STEPS)
@@ -150,7 +152,7 @@ class SpeedWeighting:
         return self._lr_scales.get(rank, 1.0)
 
     def effective_ranks(self, members: Sequence[int]) -> float:
-        """Returns the combined speed of the `members`, in units of the fastest one."""
+        """Returns the combined speed of the `members`, in units of the fastest rank's speed."""
         speeds = self._counted_speeds
         if not speeds:
             return len(members)
@@ -221,48 +223,50 @@ class SpeedWeighting:
 
 
 class SizeWeighting(SpeedWeighting):
-    """Weights members that take the same steps by their numbers of ranks, as DDP does."""
+    """Weights nodes that take the same steps by their numbers of ranks, as DDP does."""
 
     def __init__(self, sizes: Mapping[int, int]):
         super().__init__(is_enabled=False)
         self._weights = {rank: size / max(sizes.values()) for rank, size in sizes.items()}
 
 
-# Gives every rank's data the same weight in training, however many local steps each rank takes.
-#
-# Source: J. Wang, Q. Liu, H. Liang, G. Joshi, H. V. Poor, "Tackling the Objective Inconsistency
-# Problem in Heterogeneous Federated Optimization" (FedNova, 2020), arXiv 2007.07481.
-#
-#     lr_i <- lr_i mean_j(tau_j) / tau_i          tau_i: the number of recent local steps of rank i
-#
-# The paper scales each rank's accumulated update by this factor on the server. Scaling the learning
-# rate changes the mean in the same way and needs no change to the averaging. It also lets all ranks
-# drift equally far from the mean.
+# Weighting by shard
 
 
 SHARD_WINDOW_STEPS = 50
-"""Steps are counted with exponential forgetting, over this many steps of the average rank."""
+"""`ShardWeighting` counts recent steps over this many steps of the average rank."""
 MAX_SCALE = 4.0
 """The largest factor of a learning rate. If the slowest rank needs more, all factors are reduced in
 proportion."""
 STEPS_SMOOTHING = 0.1
 """The weight of the latest round in the moving average `steps_per_round`."""
 MAX_SPEED_RATIO = 32.0
-"""A slower or stalled rank counts as this many times slower than the fastest, so that the others
-keep learning."""
+"""A slower or stalled rank counts as this many times slower than the fastest, so that the other
+ranks keep learning."""
 
 
 class ShardWeighting:
-    """Derives each rank's learning rate factor from the step counts in the status header.
+    """Gives every rank's data the same weight, however many local steps each rank takes.
 
-    One thread updates it.
+    It derives each rank's learning rate factor from the step counts in the status table:
+
+        lr_i <- lr_i mean_j(tau_j) / tau_i          tau_i: the recent local steps of rank i
+
+    Source: J. Wang, Q. Liu, H. Liang, G. Joshi, H. V. Poor, "Tackling the Objective Inconsistency
+    Problem in Heterogeneous Federated Optimization" (FedNova, 2020), arXiv 2007.07481.
+
+    The paper scales each rank's accumulated update by this factor on the server. Scaling the
+    learning rate changes the mean in the same way and needs no change to the averaging. It also
+    lets all ranks drift equally far from the mean.
+
+    Only one thread may call `update`.
     """
 
     def __init__(self) -> None:
         self.corrects_drift = False
-        """Whether all ranks accumulate their drift in the latest round."""
+        """Whether all training ranks have requested drift correction in the latest round."""
         self.steps_per_round = 0.0
-        """The moving average of a rank's steps per round, each multiplied by its factor."""
+        """The moving average of a rank's steps per round, times its learning rate factor."""
         self._recent = RecentSteps(SHARD_WINDOW_STEPS)
         self._scales: dict[int, float] = {}
 

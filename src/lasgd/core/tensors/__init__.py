@@ -1,1 +1,1 @@
-"""A model as one flat vector with fragments, and copies between it, the GPU and the host."""
+"""A model as one flat vector with fragments, and copies between the GPU and the host."""

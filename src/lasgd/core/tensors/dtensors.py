@@ -18,12 +18,12 @@ def local_tensor(tensor: Tensor) -> Tensor:
 
 
 def unsharded(value: Any) -> Any:
-    """Returns the whole tensor of a DTensor, which is collective, and any other value unchanged."""
+    """Gathers a DTensor with a collective call, and returns any other value unchanged."""
     return value.full_tensor() if is_dtensor(value) else value
 
 
 def sharded_like(parameter: Any, whole: Tensor) -> Tensor:
-    """Returns `whole` of the mesh's first rank, sharded like `parameter`. Collective."""
+    """Returns `whole` from the mesh's first rank, sharded like `parameter`. A collective call."""
     from torch.distributed.tensor import distribute_tensor
 
     return distribute_tensor(

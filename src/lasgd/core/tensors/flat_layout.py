@@ -33,8 +33,8 @@ from lasgd.common.errors import ConfigurationError
 from lasgd.core.tensors.dtensors import local_tensor
 
 MAX_FINITE = 1e30
-"""Larger magnitudes count as infinite, because masks often hold `torch.finfo(dtype).min` instead of
--inf."""
+"""Magnitudes above this count as infinite, because masks often hold `torch.finfo(dtype).min`
+instead of -inf."""
 
 
 class Section(IntEnum):
@@ -65,7 +65,7 @@ class TensorSlot:
     section: Section
     begin: int
     end: int
-    # The next four describe `values` when the layout was made. They are stored, because the
+    # These four fields describe `values` when the layout was made. They are stored, because the
     # communicator must not read the model.
     shape: torch.Size
     dtype: torch.dtype
@@ -104,7 +104,7 @@ class TensorSlot:
         )
 
     def _keep_writable(self) -> None:
-        """Replaces a buffer that the script has assigned by a copy, if it cannot be corrected."""
+        """Replaces an expanded or inference-mode buffer with a writable copy."""
         buffer = self.tensor()
         if self.dtype.is_floating_point and not buffer.is_floating_point():
             raise ConfigurationError(
@@ -149,7 +149,7 @@ class TensorSlot:
 class MemoryWatch:
     """Tells whether views of some tensors are still valid. Training thread only.
 
-    It is asked at every step, so its loops over the tensors run no Python code.
+    It is queried at every step, so its loops over the tensors run no Python code.
     """
 
     def __init__(self, slots: Sequence[TensorSlot]):
@@ -226,7 +226,7 @@ class ModelFragment:
 
     @property
     def buffer_size(self) -> int:
-        """The number of its elements that belong to buffers, which come last."""
+        """The number of the fragment's elements that belong to buffers, which come last."""
         buffers = [rows for rows in self.rows if rows.slot.section is Section.BUFFER]
         return sum(rows.end - rows.begin for rows in buffers)
 
@@ -235,7 +235,7 @@ class FlatLayout:
     """The position of each averaged parameter and buffer of `model` in one flat vector."""
 
     def __init__(self, model: nn.Module, optimized: Iterable[Tensor] | None = None):
-        """Places the buffers and the trainable parameters, or only those that are `optimized`."""
+        """Lays out the buffers and the trainable parameters, limited to `optimized` if given."""
         self.local = local_names(model)
         """The names of the tensors of which every rank keeps its own values."""
         self._parameters, buffers = _model_tensors(model, self.local)
@@ -318,7 +318,7 @@ class FlatLayout:
         return layout
 
     def of(self, vector: Tensor) -> FlatLayout:
-        """Returns the layout of a flat `vector`: this one, or a predecessor of `with_added`."""
+        """Returns the layout of a flat `vector`: `self`, or a layout from before `with_added`."""
         if vector.numel() == self.size:
             return self
         assert self._previous is not None, "the vector holds other parameters than this layout"
@@ -332,9 +332,10 @@ class FlatLayout:
         out: Tensor,
         added: Mapping[str, Tensor] | None = None,
     ) -> Tensor:
-        """Copies `vector` of the layout `source` into `out` of this one.
+        """Copies `vector` of the layout `source` into `out`, which has this layout.
 
-        Tensors that it lacks come from `added`. Without that, their part of `out` is unchanged.
+        Tensors that `source` lacks come from `added`. Without `added`, their part of `out` is
+        unchanged.
         """
         places = {slot.name: slot for slot in source.slots}
         for slot in self.slots:
@@ -422,7 +423,7 @@ class FlatLayout:
     def names(self, model: nn.Module) -> dict[str, TensorSlot]:
         """Returns each averaged tensor's place in the flat vector by state dict key.
 
-        Tied ones have several keys.
+        Tied tensors have several keys.
         """
         averaged = {memory_key(slot.tensor()): slot for slot in self.slots}
         tensors = model.state_dict(keep_vars=True).items()
@@ -432,7 +433,7 @@ class FlatLayout:
     def describe(self) -> list[tuple[str, list[int], str]]:
         """Returns the name, shape and dtype of every averaged tensor, in order.
 
-        It must be equal on all ranks.
+        The result must be equal on all ranks.
         """
         return [(slot.name, list(slot.shape), common_dtype_name(slot.dtype)) for slot in self.slots]
 
@@ -494,7 +495,8 @@ def _model_tensors(
 def _is_singular_vector(owner: nn.Module, key: str) -> bool:
     """Returns whether a buffer is a vector of either of PyTorch's `spectral_norm` functions.
 
-    Its sign is arbitrary, so its mean may vanish. Each rank derives its own from the weights.
+    The sign of such a vector is arbitrary, so its mean may vanish. Each rank derives its own vector
+    from the weights.
     """
     weight_name, _, suffix = key.rpartition("_")
     # A module of shards has the whole names as its keys.
@@ -537,7 +539,7 @@ def describe_tensor(name: str, tensor: Tensor) -> tuple[str, list[int], str]:
 
 
 def real_view(tensor: Tensor) -> Tensor:
-    """Returns a real tensor unchanged, and a complex one as a view with a last dimension of 2."""
+    """Returns a real tensor unchanged, or a complex tensor as a view with a last dimension of 2."""
     if tensor.is_complex():
         return torch.view_as_real(tensor.detach())
     return tensor

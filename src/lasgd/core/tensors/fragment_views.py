@@ -1,4 +1,8 @@
-"""Views of one fragment in the model, the residual and the send buffer, and copies among them."""
+"""Views of one fragment in the model, the residual and the send buffer, and copies among them.
+
+`FragmentViews` serves a residual on the model's device, and `OffloadedViews` a residual in host
+memory while the model is on a GPU.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,8 @@ class FragmentViews:
     ):
         """Builds the views from the fragment's own part of the `residual` and the `floors`.
 
-        The floors have one element for each element of its buffers.
+        The floors are the lower bounds of `add_to_buffers`, one for each element of the fragment's
+        buffers.
         """
         self.fragment = fragment
         self.residual = residual
@@ -226,24 +231,22 @@ def add_to_buffers(buffers: list[Tensor], corrections: list[Tensor], floors: lis
     torch._foreach_maximum_(buffers, floors)
 
 
-# The views of a fragment whose residual is in host memory, while the model is on a GPU.
-#
-# The training thread moves the residual through a staging buffer on the GPU, one part after the
-# other. That buffer is all the GPU memory that averaging takes.
+# Offloading to the host
 
 
 MIN_PARTS = 4
 MAX_PART_SIZE = 1 << 24
-"""A part has about this fraction of the model's elements, or this many if that is fewer."""
+"""An offloaded residual is moved in parts of about 1 / MIN_PARTS of the model's elements, or of
+MAX_PART_SIZE elements if that is fewer."""
 
 
 class DeviceStaging:
-    """The staging buffer of one layout. The training thread allocates it on its first use."""
+    """The GPU staging buffer of one layout. The training thread allocates it on its first use."""
 
     def __init__(self, layout: FlatLayout):
         self.layout = layout
         self.part_size = min(MAX_PART_SIZE, math.ceil(layout.size / MIN_PARTS))
-        """The size of a part, before its boundaries are moved to those of rows."""
+        """The size of a part, before its boundaries are aligned with rows."""
         self._capacity = min(layout.size, self.part_size + max(s.row_size for s in layout.slots))
 
     @cached_property
@@ -272,7 +275,11 @@ class _Part(NamedTuple):
 
 
 class OffloadedViews(FragmentViews):
-    """Like `FragmentViews`, with a residual, floors and a send buffer on the host."""
+    """The views of a fragment whose residual, floors and send buffer are in host memory.
+
+    The training thread moves the residual through a staging buffer on the GPU, one part after the
+    other. That buffer is all the GPU memory that averaging takes.
+    """
 
     def __init__(
         self,
@@ -288,7 +295,7 @@ class OffloadedViews(FragmentViews):
 
     @cached_property
     def _parts(self) -> list[_Part]:
-        """The training thread creates these, because no other may use MPS."""
+        """The fragment's parts. The training thread creates them, because only it may use MPS."""
         staging = self._staging
         parts = []
         first_floor = 0

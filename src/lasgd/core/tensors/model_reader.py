@@ -1,7 +1,7 @@
 """Copies tensors of a GPU model to the host, for the rare occasions when another thread needs them.
 
-Those are the unfreezing of parameters, and a joining rank that asks for the frozen ones. On MPS,
-which only the training thread may use, the other thread has to ask for the copies and wait.
+That happens when parameters are unfrozen, and when a joining rank asks for the frozen parameters.
+On MPS, which only the training thread may use, the other thread has to ask for the copies and wait.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from lasgd.core.tensors.stream_fences import StreamFences
 
 
 class ModelReader:
-    """Reads tensors of one model. Create it on the training thread."""
+    """Copies tensors of one model to the host for any thread. Create it on the training thread."""
 
     def __init__(self, fences: StreamFences):
         self._fences = fences
@@ -32,7 +32,7 @@ class ModelReader:
         return devices.is_single_threaded(self._fences.device)
 
     def wait_on_host(self, tensors: Sequence[Tensor], timeout_s: float) -> list[Tensor]:
-        """Returns CPU copies of `tensors`, or those themselves if they are on the CPU.
+        """Returns CPU copies of `tensors`, or the tensors themselves if they are on the CPU.
 
         Any thread may call it, but not under the replica's lock. Raises LasgdError if the training
         thread is needed, and does not call `serve` within `timeout_s`.

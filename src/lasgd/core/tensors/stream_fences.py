@@ -23,7 +23,7 @@ from lasgd.common import devices
 class StreamFences:
     """Synchronization points between the training stream and the communicator's stream.
 
-    They do nothing in this class, which serves devices without streams.
+    The fences do nothing in this base class, which serves devices without streams.
     """
 
     def __init__(self, device: torch.device = devices.CPU, is_offloaded: bool = False):
@@ -52,10 +52,10 @@ class StreamFences:
     def after_training(self) -> None:
         """Makes later uses of `side_stream` follow what the training stream has done so far.
 
-        Ordinary steps do not need this, because the communicator never reads the model.
+        Ordinary steps do not need this fence, because the communicator never reads the model.
         """
 
-    # These enclose the accesses to the tensors that both threads share. Call them under the lock.
+    # Fences around the accesses to the tensors that both threads share. Call them under the lock.
 
     def before_training_access(self) -> None:
         """Makes the training stream wait for the communicator's latest access."""
@@ -70,9 +70,9 @@ class StreamFences:
         """Records an event after the communicator's stream has accessed the shared tensors."""
 
     def before_direct_access(self) -> None:
-        """Like `before_training_access`, for an access that the CPU makes if they are offloaded."""
+        """Like `before_training_access`, but for an access that runs on the CPU when offloading."""
 
-    # These block, but never depend on other ranks.
+    # Fences that block, but never depend on other ranks
 
     def wait_side_stream(self) -> None:
         """Blocks until all work on the communicator's stream is complete."""

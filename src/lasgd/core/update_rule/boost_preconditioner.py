@@ -48,8 +48,8 @@ ROWS operations."""
 
 MIN_COLUMNS = 16
 MAX_COLUMNS = 2048
-"""Matrices with fewer columns than the minimum get no boost; those above the maximum are split into
-several tiles."""
+"""Matrices with fewer than MIN_COLUMNS columns get no boost. Matrices with more than MAX_COLUMNS
+are split into several tiles."""
 
 DAMPING = 0.01
 """Limits the amplification of directions with almost no update to a factor of 1 / sqrt(DAMPING)."""
@@ -69,7 +69,7 @@ oscillation and amplifies it."""
 
 
 class BatchLimits(NamedTuple):
-    """The most elements that are processed at a time. The result does not depend on them."""
+    """The most elements that are processed at a time. The limits do not affect the result."""
 
     batch: int
     stack: int
@@ -77,7 +77,7 @@ class BatchLimits(NamedTuple):
 
 CPU_LIMITS = BatchLimits(1 << 19, 1 << 18)
 GPU_LIMITS = BatchLimits(1 << 26, 1 << 24)
-"""A CPU is fastest within its cache, and a GPU with few large operations."""
+"""The limits by device. A CPU is fastest within its cache, and a GPU with few large operations."""
 
 _UPDATE_BITS = 12  # a tile's largest update is scaled to between 2^12 and 2^13
 _ONE = 1 << 20  # the fixed-point representation of 1
@@ -181,8 +181,8 @@ class SignFlipCounter:
     def steadiness(self, tiles: slice, samples: Tensor, momentum: float) -> Tensor:
         """Counts the sign flips of these `tiles` since the previous call, and returns their rho.
 
-        That is an integer from 0 to `max_steadiness(momentum)`, which stands for 1. It overwrites
-        `samples`, (tiles, SAMPLED_SIGNS), which come from the whitened updates.
+        Rho is an integer from 0 to `max_steadiness(momentum)`, which stands for 1. The call
+        overwrites `samples`, (tiles, SAMPLED_SIGNS), which come from the whitened updates.
         """
         signs = samples.sign_()
         products = self._signs[tiles] * signs
@@ -268,7 +268,7 @@ class _Batch:
         self._max_stack_elements = max_stack_elements
 
         # One block with gaps would make a whole foreach call launch one kernel per tensor, so
-        # those are kept apart. Each list has the blocks with their parts of the values.
+        # such blocks are kept apart. Each entry has the blocks and their parts of the values.
         self._copies: dict[bool, tuple[list[Block], list[Tensor]]] = {}
         parts = self._values.split([block.size for block in blocks])
         for block, part in zip(blocks, parts, strict=True):
@@ -305,7 +305,7 @@ class _Batch:
             values.mul_(factors[tiles])
 
     def round_to_integers(self) -> Tensor:
-        """Rounds the tiles to small integers, and returns the value of 1 in each, (tiles,)."""
+        """Rounds the tiles to small integers, and returns each tile's unit, (tiles,)."""
         extremes = self._values.new_empty(2, self.tiles)
         for tiles, values in self._stacks:
             torch.amin(values, (1, 2), out=extremes[0, tiles])
@@ -323,7 +323,7 @@ class _Batch:
     def whiten(self) -> None:
         """Replaces each tile W, which holds integers, by U in units of sqrt(ROWS) / _ONE."""
         stacks = list(self._limited_stacks())
-        # Tiles with fewer rows are padded with zeros, which leaves the result of theirs unchanged.
+        # Tiles with fewer rows are padded with zeros, which does not change their result.
         grams = self._values.new_zeros(self.tiles, ROWS, ROWS, dtype=torch.float64)
         for tiles, values in stacks:
             rows = values.shape[1]

@@ -21,8 +21,8 @@ from lasgd.core.update_rule.boost_preconditioner import BoostPreconditioner
 MAX_EXACT_DRIFT_ELEMENTS = 2**18
 DRIFT_SAMPLE_LENGTH = 32
 DRIFT_SAMPLE_STRIDE = 1021
-"""The drift of a larger fragment is measured on short runs of elements. Their distance is prime, so
-that they cover all columns of a matrix."""
+"""The drift of a fragment above MAX_EXACT_DRIFT_ELEMENTS is measured on short ranges of elements.
+The stride between the ranges is prime, so that they cover all columns of a matrix."""
 
 
 class LatestMean:
@@ -48,9 +48,9 @@ class LatestMean:
 
     @property
     def values(self) -> Tensor:
-        """The flat vector.
+        """The flat vector of the latest mean.
 
-        Until it `is_complete`, some fragments hold the initial weights.
+        Until `is_complete` is True, some fragments hold the initial weights.
         """
         return self._values
 
@@ -69,7 +69,7 @@ class LatestMean:
     def share(self, largest: int) -> Tensor:
         """Returns the storage, for an averager that writes each new mean into it.
 
-        Such a mean has at most `largest` elements.
+        `largest` is the number of elements in the largest fragment.
         """
         if self._previous is None:
             self._previous = self._values.new_empty(largest)
@@ -119,7 +119,7 @@ class LatestMean:
     ) -> None:
         """Adds `momentum * (mean - previous mean)` to a fragment's residual and stores `mean`.
 
-        Overwrites `sent`.
+        Overwrites `views.sent`.
         """
         if self.is_known(views):
             previous = self.previous(views)
@@ -164,7 +164,7 @@ class LatestMean:
     def drift(self, views: FragmentViews, is_exact: bool = False) -> float:
         """Returns the L2 distance of a fragment's snapshot from its previous mean, or NaN.
 
-        For a large fragment, it is an estimate from a sample unless it `is_exact`.
+        For a large fragment, the distance is estimated from a sample unless `is_exact` is True.
         """
         if not self.is_known(views):
             return math.nan
@@ -193,7 +193,7 @@ class LatestMean:
 
 
 def _momentum_runs(momenta: Sequence[tuple[int, float]]) -> Iterator[tuple[slice, float]]:
-    """Yields the slice and the outer momentum of each run in `AllReduceInput.momenta`."""
+    """Yields the slice and the outer momentum of each range in `AllReduceInput.momenta`."""
     begin = 0
     for end, beta in momenta:
         yield slice(begin, end), beta

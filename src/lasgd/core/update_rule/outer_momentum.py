@@ -15,8 +15,12 @@ with these values:
     Adagrad              lr             lr n^(1/2)
     embedding tables     lr             n^(1/4) times the above, unless the optimizer is SGD
 
-outer_momentum.py says which class has which of these rules. Any other optimizer is left unchanged.
 If the ranks differ in speed, n is their effective number (weighting.py).
+
+`RULES` says which optimizer class has which of these rules. Any other optimizer is left unchanged.
+An optimizer is recognized by its class, because the keys of its groups say too little: Prodigy has
+Adam's `betas`, but estimates its own step size, and Adam's rule harms it. A class gets a rule only
+if a measurement shows that the rule helps it (benchmarks/accuracy/optimizer_classes.py).
 
 SGD: momentum m amplifies a gradient by 1 / (1 - m). Local and outer momentum together amplify it as
 much as the user's momentum alone. If a schedule lowers the user's momentum below beta, the local
@@ -27,8 +31,8 @@ SGD with many ranks: the boost (an extra whitened step of the mean) replaces loc
 would drive the ranks twice as far apart and delay their response to a boost.
 
 Adam divides by the RMS of the gradient, so its step size barely depends on gradient noise. That
-noise mostly cancels in the mean gradient of n ranks, but each rank divides by all of its own. The
-mean of the local steps is therefore up to n^(1/2) times shorter than a synchronous step, and a
+noise mostly cancels in the mean gradient of n ranks, but each rank divides by its own full noise.
+The mean of the local steps is therefore up to n^(1/2) times shorter than a synchronous step, and a
 higher learning rate compensates. The exponent 3/8 is a little lower because gradients are not pure
 noise and larger steps drive the ranks apart. The factor 1 - beta cancels the amplification by outer
 momentum. Source of the square-root rule: S. Malladi, K. Lyu, A. Panigrahi, S. Arora, "On the SDEs
@@ -38,9 +42,9 @@ the signal. A parameter that gets a gradient in only some steps needs a still hi
 (`sparse_lr_scale`).
 
 In sparse rounds the ranks drift apart for much longer, and a learning rate that suits n ranks can
-be unstable on one. With Adam, the gain of the mean is then raised to n + 1, at most 5, and local
-steps are as much shorter (`extra_sparse_gain`). Muon does not benefit from that. Beyond four ranks,
-neither the gain nor the factor n^(3/8) grows any further (`many_ranks_lr_scale`).
+be unstable on one rank. With Adam, the gain of the mean is then raised to n + 1, at most 5, and
+local steps are shortened by the same factor (`extra_sparse_gain`). Muon does not benefit from that.
+Beyond four ranks, neither the gain nor the factor n^(3/8) grows further (`many_ranks_lr_scale`).
 
 Adagrad divides by the root of the sum of all squared gradients. A rank's sum has 1 / n of the
 terms, and its step counts 1 / n in the mean, so the square-root rule holds once a sum has many
@@ -51,8 +55,8 @@ so it takes a full step under DDP and needs the factor n here. A table has both 
 rows, and gets a factor in between.
 
 Each parameter group has its own beta. Local steps must not be shorter than the user's if the
-parameters have 16 bits, because more of them would round to nothing. Such a group's beta is at most
-1 - n^(-3/8), or 0 with SGD. Adam with a beta1 of 0.5 or less, as in a GAN, keeps all of its
+parameters have 16 bits, because more of the steps would round to zero. Such a group's beta is at
+most 1 - n^(-3/8), or 0 with SGD. Adam with a beta1 of 0.5 or less, as in a GAN, keeps all of its
 momentum local and has a beta of 0.
 """
 
@@ -64,13 +68,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from lasgd.common.errors import ConfigurationError
-
-# Says by which rule of outer_momentum.py an optimizer's hyperparameters are adapted.
-#
-# An optimizer is recognized by its class. The keys of its groups say too little: Prodigy has Adam's
-# `betas`, but estimates its own step size, and Adam's rule harms it. A class gets a rule only if a
-# measurement shows that the rule helps it (benchmarks/accuracy/optimizer_classes.py).
-
 
 if TYPE_CHECKING:  # the command line imports this module before it needs PyTorch
     from torch.optim import Optimizer
@@ -155,7 +152,8 @@ MAX_LOCAL_MOMENTUM = 0.5
 momentum."""
 
 MAX_LOCAL_MUON_MOMENTUM = 0.85
-"""Together with an outer momentum of 0.65, this spans as many steps as Muon's usual 0.95."""
+"""The maximum local momentum of Muon. Together with an outer momentum of 0.65, it spans as many
+steps as Muon's usual 0.95."""
 
 MAX_OUTER_MOMENTUM_WITH_ADAM = 0.65
 """The maximum default outer momentum when the local optimizer is Adam or a variant of it."""
@@ -169,7 +167,7 @@ RARE_ROWS_LR_EXPONENT = 1 / 4
 power."""
 
 MAX_SPARSE_GAIN = 5.0
-"""`extra_sparse_gain` raises the gain of sparse rounds to at most this. A higher one overshoots in
+"""`extra_sparse_gain` raises the gain of sparse rounds to at most this. A higher gain overshoots in
 the directions in which all ranks have converged."""
 
 MIN_FRAGMENTS = 4
@@ -183,7 +181,7 @@ without it."""
 
 DEFAULT_BOOST = 3.0
 REFERENCE_MOMENTUM = 0.8
-"""The strength that `boost="auto"` uses, and the outer momentum up to which it does."""
+"""The strength that `boost="auto"` uses, and the outer momentum above which it is reduced."""
 
 _LOW_PRECISION_KEY = "lasgd_low_precision"
 
@@ -197,8 +195,8 @@ def default_outer_momentum(
 ) -> float:
     """Returns the largest outer momentum that suits one of these parameter groups.
 
-    It is 0 if no group has enough momentum to split, with fewer than MIN_FRAGMENTS fragments, or
-    with one rank.
+    The result is 0 if no group has enough momentum to split, with fewer than MIN_FRAGMENTS
+    fragments, or with one rank.
 
     >>> default_outer_momentum([({"momentum": 0.9}, Rule.SGD)], ranks=4, fragments="auto")
     0.8
@@ -269,7 +267,7 @@ def boost_strength(requested: BoostStrength, ranks: float, outer_momentum: float
 
 def max_outer_momentum(group: Hyperparameters, rule: Rule, ranks: float) -> float:
     """Returns the largest default outer momentum for the parameters of one group."""
-    # Outer momentum shortens the local steps, and short steps round to nothing in 16 bits.
+    # Outer momentum shortens the local steps, and short steps round to zero in 16 bits.
     is_low_precision = has_low_precision(group)
     if rule.is_normalized:
         momentum = group["betas"][0] if rule is Rule.ADAM else group["momentum"]
@@ -289,7 +287,7 @@ def max_outer_momentum(group: Hyperparameters, rule: Rule, ranks: float) -> floa
 
 
 def extra_sparse_gain(ranks: float, outer_momentum: float) -> float:
-    """Returns the factor that moves from Adam's local learning rate to the gain of sparse rounds.
+    """Returns the factor by which sparse rounds raise their gain and lower Adam's learning rate.
 
     >>> [round(extra_sparse_gain(ranks, 0.65), 2) for ranks in (1, 2, 4, 16)]
     [1.0, 1.05, 1.75, 1.75]
@@ -360,8 +358,8 @@ def sparse_hyperparameters(
 ) -> dict[str, Any]:
     """Returns the `local` values of `group` for a parameter whose `sparse_lr_scale` is `scale`.
 
-    One of its local steps stands for n / k steps of DDP, so beta1^(n/k) keeps the time span of the
-    first moment.
+    If k of n ranks have a gradient for the parameter, one local step stands for n / k steps of DDP.
+    So beta1^(n/k) keeps the time span of the first moment.
     """
     values = {**local, "lr": local["lr"] * scale}
     if "betas" in local:
@@ -372,7 +370,7 @@ def sparse_hyperparameters(
 
 def _sgd_momentum(group: Hyperparameters, rule: Rule) -> float:
     """Returns a group's SGD momentum, or 0 for other optimizers."""
-    # Others, such as Muon, have a "momentum" too, but theirs does not amplify the steps.
+    # Other optimizers, such as Muon, have a "momentum" too, but it does not amplify the steps.
     return group["momentum"] if rule is Rule.SGD else 0.0
 
 
@@ -382,7 +380,7 @@ def check_momentum(groups: Sequence[GroupWithRule], outer_momentum: float) -> No
         raise ConfigurationError(
             f"outer_momentum {outer_momentum:g} is taken from the momentum of the optimizer, but "
             "lasgd has no rule for this optimizer's class. Omit outer_momentum, or attach with "
-            "adapt_steps=False, so that the two multiply"
+            "adapt_steps=False, so that the two momenta multiply"
         )
     momenta = [_sgd_momentum(group, rule) for group, rule in groups if not rule.is_normalized]
     min_momentum = min(momenta, default=1.0)
@@ -390,7 +388,7 @@ def check_momentum(groups: Sequence[GroupWithRule], outer_momentum: float) -> No
         raise ConfigurationError(
             f"outer_momentum {outer_momentum:g} is taken from the momentum of the optimizer, which "
             f"is only {min_momentum:g}. Lower outer_momentum, or attach with adapt_steps=False, so "
-            "that the two multiply"
+            "that the two momenta multiply"
         )
 
 

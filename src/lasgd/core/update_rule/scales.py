@@ -25,7 +25,8 @@ from lasgd.core.update_rule.latest_mean import LatestMean
 
 MIN_EXPONENT = 4
 MAX_EXPONENT = 60
-"""The range of the magnitudes of the exponents. Updates that differ less are not rescaled."""
+"""The range of the exponents' magnitudes. An update whose size differs from the typical size by
+less than a factor of 2^MIN_EXPONENT is not rescaled."""
 
 MAX_CYCLES_BETWEEN_MEASUREMENTS = 64
 MAX_SAMPLE_SIZE = 1 << 14
@@ -34,7 +35,7 @@ memory."""
 
 
 class AgreedScales:
-    """The scales of all ranks. It is a part of `SharedRunState`."""
+    """The scales of the updates on which all ranks have agreed; a part of `SharedRunState`."""
 
     def __init__(self) -> None:
         self.exponents: Mapping[str, int] = {}
@@ -63,7 +64,7 @@ class AgreedScales:
 def scaled_ranges(
     ranges: Iterable[TensorRowRange], exponents: Mapping[str, int], begin: int
 ) -> list[tuple[int, int, float]]:
-    """Returns the offsets from `begin`, and the factor, of those `ranges` that are rescaled."""
+    """Returns the offsets from `begin`, and the factor, of the `ranges` that are rescaled."""
     return [
         (rows.begin - begin, rows.end - begin, 2.0 ** exponents[rows.slot.name])
         for rows in ranges
@@ -88,7 +89,7 @@ class UpdateScales:
     ) -> None:
         """Measures how far the snapshot in `views` is from the `latest` mean, if that is due.
 
-        It asks for new exponents if that of some parameter is far from the `agreed` one.
+        It requests new exponents if some parameter's exponent is far from the `agreed` one.
         """
         begin = views.fragment.begin
         count = self._snapshots.get(begin, 0) + 1
@@ -127,7 +128,7 @@ class UpdateScales:
         return {name: math.log2(typical / rms) for name, (rms, _) in self._sizes.items()}
 
     def contribution(self, layout: FlatLayout) -> AllReduceInput:
-        """Returns whether each tensor has been measured, and its exponent, to agree on them."""
+        """Returns the all-reduce input for new scales: (is measured, exponent) for each tensor."""
         self._counters.request(RankRequestFlags.RESCALE, is_wanted=False)
         self._counters.request(RankRequestFlags.NO_UPDATE, is_wanted=False)
         exponents = self._exponents()

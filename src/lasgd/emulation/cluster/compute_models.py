@@ -30,7 +30,7 @@ class StepTimes:
     step_s: float
     """The median duration of a step on a rank that is not a straggler."""
     stragglers: Mapping[int, float] = field(default_factory=dict)
-    """The slowdown factors of some ranks."""
+    """The slowdown factor of each straggler, by rank."""
     sigma: float = 0.0
     """The standard deviation of the logarithm of a step's duration."""
     stall_s: float = 0.0
@@ -43,7 +43,7 @@ class StepTimes:
             yield self.slowdown(rank, step) * self.step_s + self.stalled_s(rank, step)
 
     def slowdown(self, rank: int, step: int) -> float:
-        """Returns how many times as long as `step_s` a step computes."""
+        """Returns the compute time of a step as a multiple of `step_s`."""
         factor = self.stragglers.get(rank, 1.0)
         if self.sigma:
             generator = random.Random(f"{self.seed} {rank} {step}")
@@ -51,7 +51,7 @@ class StepTimes:
         return factor
 
     def stalled_s(self, rank: int, step: int) -> float:
-        """Returns for how long a rank stalls before a step, which is equally long on all ranks."""
+        """Returns how long a rank stalls before a step: `stall_s` or 0, even on a straggler."""
         if self.stall_probability == 0.0:
             return 0.0
         key = struct.pack("<3q", self.seed, rank, step)

@@ -16,7 +16,7 @@ LinkId = tuple[str, int]
 """Identifies one direction of a rank's link: ("up", rank) or ("down", rank)."""
 
 PerRank = float | Sequence[float]
-"""One value for all ranks, or a sequence with a value for each."""
+"""One value for all ranks, or a sequence with a value for each rank."""
 
 MESSAGE_HEADER_BYTES = 64
 """The size of a point-to-point message without its tensor."""
@@ -33,7 +33,7 @@ class NetworkModel:
     Args:
         up_bytes_per_s: The upload bandwidth. math.inf is unlimited.
         down_bytes_per_s: The download bandwidth. Defaults to the upload bandwidth.
-        latency_s: The one-way latency. A message has the larger one of its two ends.
+        latency_s: The one-way latency. A message has the larger latency of its two ranks.
         flow_weight_sigma: How unevenly concurrent messages share a link, as the sigma of their
             log-normal random weights.
         initial_window_bytes: The TCP congestion window at the start of a message. math.inf
@@ -86,8 +86,9 @@ class NetworkModel:
     def all_reduce_s(self, n_bytes: float) -> float:
         """Returns the duration of a ring all-reduce on an idle network, once all ranks have joined.
 
-        Each of its steps takes as long as the slowest link needs. On unequal links, that may be a
-        few latencies too long, because a real rank need not wait until a step has ended everywhere.
+        Each step of the ring takes as long as the slowest link needs. On unequal links, the result
+        may be a few latencies too long, because a real rank need not wait until a step has ended on
+        all ranks.
         """
         bandwidth = min(*self._capacities["up"], *self._capacities["down"])
         latency_s = ring_all_reduce_s(0, self.world_size, max(self._latencies_s), bandwidth)
@@ -113,6 +114,6 @@ def frame_bytes(bandwidth_bytes_per_s: float) -> int:
 
 
 def payload_fraction(bandwidth_bytes_per_s: float) -> float:
-    """Returns the fraction of a link's bandwidth that Ethernet, IP and TCP headers leave."""
+    """Returns the fraction of a link's bandwidth left after Ethernet, IP and TCP headers."""
     payload_bytes = mtu_bytes(bandwidth_bytes_per_s) - _TCP_IP_HEADER_BYTES
     return payload_bytes / frame_bytes(bandwidth_bytes_per_s)

@@ -1,6 +1,8 @@
 """The description of a cluster's speed, for emulated and simulated runs, and its parser.
 
-docs/reference/commands.md defines the terms of --condition.
+A condition, the value of --condition, is a list of terms joined by `+`. A term has the form
+`name=value,option=value`, and its values are ranks or numbers with units, such as 20mbit, 100ms, 1%
+or 4x. docs/reference/commands.md defines the terms.
 """
 
 from __future__ import annotations
@@ -16,10 +18,7 @@ from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel, mtu_bytes, payload_fraction
 
-# The syntax of --condition.
-#
-# A condition is a list of terms joined by `+`. A term has the form `name=value,option=value`, and
-# its values are ranks or numbers with units, such as 20mbit, 100ms, 1% or 4x.
+# Values and options
 
 
 @dataclass(frozen=True)
@@ -83,7 +82,7 @@ def parse_options(text: str, known: Collection[str]) -> dict[str, str]:
     return options
 
 
-# The description of one rank's link, and its syntax in --condition.
+# Links
 
 
 _QUANTITIES = {
@@ -99,7 +98,7 @@ _QUANTITIES = {
 class Link:
     """The link of one rank.
 
-    Latency and loss apply one way between two such links, each of which causes half.
+    Latency and loss are one-way values between two ranks with this link. Each link causes half.
     """
 
     up_bytes_per_s: float
@@ -115,18 +114,18 @@ class Link:
 
     @property
     def needs_packets(self) -> bool:
-        """Whether the link has loss, a buffer size or NAT, which only real packets can show."""
+        """Whether the link has loss, a buffer size or NAT, whose emulation needs real packets."""
         return bool(self.loss or self.buffer_s or self.has_nat)
 
 
 def parse_link(text: str, default: Link | None = None) -> Link:
     """Parses a link such as `20mbit,up=2mbit,latency=5ms`. Raises ConfigurationError.
 
-    Without a `default` for the rest, both directions need a bandwidth.
+    Omitted options come from `default`. Without a `default`, both directions need a bandwidth.
     """
     options = parse_options(text, (*_QUANTITIES, "nat"))
     if "" in options:
-        # The unnamed value is the bandwidth of each direction that has none of its own.
+        # The unnamed value is the bandwidth of each direction that is not given by name.
         options = {"up": options[""], "down": options[""]} | options
     if default is None and not {"up", "down"} <= options.keys():
         raise ConfigurationError("the link needs a bandwidth for both directions.")
@@ -139,6 +138,9 @@ def parse_link(text: str, default: Link | None = None) -> Link:
             raise ConfigurationError("`nat` must be yes or no.")
         fields["has_nat"] = options["nat"] == "yes"
     return replace(default or Link(0.0, 0.0), **fields)
+
+
+# Clusters
 
 
 ValueT = TypeVar("ValueT")
@@ -171,18 +173,18 @@ _EXAMPLES = {
 class ClusterSpec:
     """The step times and link speeds of a cluster that is to be emulated or simulated.
 
-    The default adds no delays, and `parse_condition` creates all others. A condition is parsed
-    before the world size is known, so rank -1 stands for the last one.
+    The default spec adds no delays, and `parse_condition` creates all other specs. A condition is
+    parsed before the world size is known, so rank -1 stands for the last rank.
     """
 
     link: Link | None = None
     """The link of every rank that is not in `rank_links`, or None if links are not slowed."""
     rank_links: tuple[tuple[int, Link], ...] = ()
-    """The ranks whose links differ from the others', and their links."""
+    """The (rank, link) pairs of the ranks whose link differs from `link`."""
     step_s: float | None = None
     """The median duration of the forward and backward passes together, except on a straggler."""
     step_sigma: float = 0.0
-    """The standard deviation of the logarithm of that duration."""
+    """The standard deviation of the logarithm of a step's duration."""
     stall_s: float = 0.0
     stall_probability: float = 0.0
     """The probability that a local step is delayed by `stall_s`."""
@@ -218,7 +220,7 @@ class ClusterSpec:
         return [by_rank.get(rank, self.link) for rank in range(world_size)]
 
     def step_times(self, world_size: int, seed: int) -> StepTimes:
-        """Returns the ranks' step times, whose `step_s` is 0 if the condition has none."""
+        """Returns the ranks' step times, whose `step_s` is 0 if the condition lacks `step=`."""
         return StepTimes(
             self.step_s or 0.0,
             self._by_rank("straggler", self.stragglers, world_size),
@@ -294,7 +296,7 @@ def parse_condition(text: str) -> ClusterSpec:
 
 
 def split_terms(text: str) -> list[str]:
-    """Returns the terms of a condition, with those of its presets and without `fast`."""
+    """Returns the terms of a condition, with its presets expanded and without `fast`."""
     words = text.casefold().replace(" ", "").split("+")
     expanded = "+".join(PRESETS.get(word, word) for word in words)
     return [term for term in expanded.split("+") if term != "fast"]

@@ -1,4 +1,4 @@
-"""What a comparison consists of: its entries, conditions, seeds and learning rates."""
+"""The plan of a comparison (entries, conditions, seeds, learning rates) and its runs' results."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class ComparisonEntry:
     """The unique name of the entry in the report."""
     algorithm: str
     overrides: Mapping[str, Any] = field(default_factory=dict, hash=False)
-    """The settings that override the shared ones, by field name."""
+    """The entry's own settings, by field name, which override the shared settings."""
     command: Callable[[TrainSettings, Path], Sequence[str]] | None = None
-    """Returns the command line of another program, which writes a run folder like `lasgd train`."""
+    """A function that returns the command line of another program to run instead of `lasgd train`.
+    The program must write a run folder in the same format."""
     is_tuned_once: bool = False
-    """Whether the best learning rate under the first condition is also the best under all others.
-    """
+    """Whether the learning rate is tuned under the first condition only, and used under all."""
     tuned_as: ComparisonEntry | None = None
-    """Another entry, whose best learning rate this one uses."""
+    """Another entry, whose best learning rate this entry uses."""
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ class PlannedRun:
     condition: str
     seed: int
     lr: float | None = None
-    """The learning rate from the grid, or None to use the one in the settings."""
+    """The learning rate from the grid, or None to use the learning rate in the settings."""
     is_virtual: bool = False
     """Whether the run is simulated, which is done only to tune the learning rate."""
 
@@ -92,7 +92,7 @@ class ComparisonPlan:
     conditions: tuple[str, ...]
     seeds: tuple[int, ...]
     reference: str
-    """The label of the entry that the others are compared with."""
+    """The label of the entry that the other entries are compared with."""
     target: float | None = None
     """The target top-1 accuracy. If None, it follows from the reference's final accuracy."""
     lr_grid: tuple[float, ...] = ()
@@ -129,18 +129,18 @@ def slugify(name: str) -> str:
     return re.sub(r"[^\w.=+]+", "-", name)
 
 
-# The results of a comparison's runs, as results.json has them.
+# Results
 
 
 @dataclass
 class RunResult:
-    """The measurements of a finished run, or the `error` of one that has failed."""
+    """The measurements of a finished run or the `error` of a failed run, as in results.json."""
 
     label: str
     condition: str
     seed: int
     lr: float | None
-    """The learning rate from the grid, or None if the run has the one in its settings."""
+    """The learning rate from the grid, or None if the run used the rate in its settings."""
     error: str | None = None
     top1: float | None = None
     loss: float | None = None
@@ -177,7 +177,7 @@ def read_result(run: PlannedRun, folder: Path) -> RunResult:
 def first_crossing(metrics: Sequence[Mapping[str, Any]], target: float, axis: str) -> float | None:
     """Returns the `wall_s` or `samples` (`axis`) at which top-1 first reaches `target`, or None.
 
-    It interpolates linearly between two evaluations, but does not extrapolate before the first one.
+    It interpolates linearly between two evaluations, but does not extrapolate before the first.
     """
     previous: Mapping[str, Any] | None = None
     for line in metrics:

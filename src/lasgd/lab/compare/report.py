@@ -24,7 +24,7 @@ def write_report(
 ) -> str:
     """Writes report.md, accuracy.svg and results.json to `out`, and returns the report's tables.
 
-    `executed` also has the runs of the learning rate search.
+    `executed` holds `results` and the runs of the learning rate search.
     """
     content = {
         "settings": plan.shared.model_dump(mode="json"),
@@ -100,7 +100,7 @@ def _rows(
 
 
 def _times_to(target: float, runs: Sequence[RunResult]) -> list[float]:
-    """Returns the seconds until the target accuracy, for those runs that have reached it."""
+    """Returns the seconds until the target accuracy, for each run that has reached it."""
     times_s = [first_crossing(run.metrics, target, "wall_s") for run in runs]
     return [time_s for time_s in times_s if time_s is not None]
 

@@ -51,7 +51,7 @@ class ComparisonRunner:
         self.results: list[RunResult] = []
         """One result for each entry, condition and seed that has been executed."""
         self.executed: dict[Path, RunResult] = {}
-        """The results of all runs by folder, including those of the learning rate search."""
+        """The results of all runs by folder, including the runs of the learning rate search."""
 
     def run(self) -> None:
         """Executes all runs. SIGTERM and SIGHUP raise KeyboardInterrupt, like Ctrl-C.
@@ -98,7 +98,7 @@ class ComparisonRunner:
         if trials:
             losses = [(trial.loss, trial.lr) for trial in trials if trial.loss is not None]
             if not losses:
-                error = f"every learning rate has failed; the first: {trials[0].error}"
+                error = f"every learning rate has failed; the first error: {trials[0].error}"
                 return RunResult(entry.label, condition, seed, None, error)
             _, lr = min(losses)
         return self._result(PlannedRun(entry, condition, seed, lr))

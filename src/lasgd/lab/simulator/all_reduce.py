@@ -23,8 +23,8 @@ from lasgd.lab.simulator.rank_state import SimulatedRank
 class InMemoryAllReduce:
     """Computes the result of an all-reduce for all simulated ranks, including compression errors.
 
-    Sparse rounds average the model's buffers exactly in every cycle, and charge them like
-    parameters.
+    Every sparse round averages the model's buffers exactly, but counts their bytes on the network
+    as if they were compressed like the parameters.
     """
 
     def __init__(self, ranks: Sequence[SimulatedRank], run_state: SharedRunState):
@@ -54,7 +54,7 @@ class InMemoryAllReduce:
     def mean(self, requests: Sequence[AllReduceMean], header: Tensor) -> AllReduceResult:
         """Returns the weighted mean of the ranks' tensors.
 
-        Its values are None if all weights are 0.
+        The result's values are None if all weights are 0.
         """
         first = requests[0]
         contributions = [request.sent for request in requests]

@@ -1,9 +1,9 @@
 """A flow-level model of how concurrent messages share the bandwidth of network links.
 
-Rates are max-min fair: no message could be faster without slowing down one that is at most as fast.
-TCP approximates this on shared links, and SimGrid's network models compute it.
+Rates are max-min fair: no message could be faster without slowing down an equally fast or slower
+message. TCP approximates these rates on shared links, and SimGrid's network models compute them.
 
-A new message gets less bandwidth than an older one. TCP doubles its congestion window with each
+A new message gets less bandwidth than an old message. TCP doubles its congestion window with each
 acknowledged window until the link's queue is full (slow start), and a full queue is shared in
 proportion to the windows. A message's weight grows in the same way. Source: RFC 5681, Allman,
 Paxson, Blanton (2009), TCP Congestion Control, section 3.1.
@@ -33,12 +33,12 @@ def max_min_rates(
     A flow is given as the distinct links that it crosses.
 
     Progressive filling: all rates rise from 0, in proportion to `weights` (None: equally). When a
-    link is full, the flows that cross it keep their rates, and the others rise further. A flow that
-    crosses no link of finite capacity has the rate math.inf.
+    link is full, the flows that cross it keep their rates, and the other rates rise further. A flow
+    that crosses no link of finite capacity has the rate math.inf.
     Source: Bertsekas & Gallager (1992), Data Networks, 2nd edition, section 6.5.2.
 
-    With F flows over paths of length p: O(F p log(F p)). Raises ValueError for a capacity that is
-    not positive.
+    F flows over paths of length p take O(F p log(F p)) time. Raises ValueError for a capacity that
+    is not positive.
     """
     rates = [math.inf] * len(flows)
     if weights is None:
@@ -219,7 +219,7 @@ class NetworkFlowSimulator:
         if flow.event_bytes:
             flow.remaining_bytes = flow.event_bytes
             flow.since_s = self._now_s
-            # `_update_rates` computes these two.
+            # `_update_rates` recomputes these two attributes.
             flow.rate = 0.0
             flow.event_s = math.inf
             flow.set_window(2 * flow.window_bytes, flow.full_bytes)

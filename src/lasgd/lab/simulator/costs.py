@@ -7,23 +7,23 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 PLAIN = "plain"
-"""A bare all-reduce, which is the least that a baseline needs for uncompressed values."""
+"""The key in `CpuCost.rates` for a bare all-reduce, as baselines use for uncompressed values."""
 
 COMMUNICATOR_SHARE = 0.5
-"""An estimate of the share of a round's CPU time that a real communicator has on its own thread."""
+"""The estimated fraction of a round's CPU time that a real rank's communicator thread uses."""
 
 
 @dataclass(frozen=True)
 class CpuCost:
-    """The CPU time of a rank for one all-reduce. The default is none."""
+    """The CPU time that a rank spends on one all-reduce. By default, all-reduces are free."""
 
     rates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
     """The seconds per round and per element, for `PLAIN` and for each wire format of LASGD."""
     max_delay_s: float = math.inf
-    """The most that a round in the background adds to a step. Limit it if a GPU computes."""
+    """The longest time that a background round adds to a step. Limit it to model a GPU."""
 
     def seconds(self, kind: str, elements: int) -> float:
-        """Returns the CPU time of a round. One that sends only its header is free."""
+        """Returns the CPU time of a round. A round that sends only its header is free."""
         if not elements or kind not in self.rates:
             return 0.0
         round_s, element_s = self.rates[kind]
@@ -38,29 +38,29 @@ MEASURED_CPU_COST = CpuCost(
         "sparse": (10e-3, 33e-9),
     }
 )
-"""Two ranks over Gloo, each on one core at 2 GHz (benchmarks/overhead/host_cost.py)."""
-
-
-# A model of how DistributedDataParallel (DDP) overlaps its all-reduces with the backward pass.
-#
-# The gradients of the last layers are ready first. DDP collects them into buckets, a small one and
-# then larger ones, and all-reduces each bucket as soon as it is full. The model assumes that the
-# backward pass fills the buckets evenly:
-#
-#     local step   |-- forward, 1/3 --|----------- backward, 2/3 -----------|
-#                                        ^ first bucket full                ^ last bucket full
-#
-# The all-reduces of a step end when the last bucket has been all-reduced, which begins when that
-# bucket is full, or when the whole vector has been, which begins when the last rank has filled its
-# first bucket: whichever is later.
-#
-# Sources: S. Li et al., "PyTorch Distributed: Experiences on Accelerating Data Parallel Training"
-# (2020), arXiv 2006.15704; the sizes are torch's defaults.
+"""The CPU cost that benchmarks/overhead/host_cost.py measured for two ranks over Gloo, each on one
+core at 2 GHz."""
 
 
 @dataclass(frozen=True)
 class DDPOverlapModel:
-    """The sizes of DDP's gradient buckets, and the backward pass's fraction of a local step."""
+    """A model of how DistributedDataParallel (DDP) overlaps all-reduces with the backward pass.
+
+    The gradients of the last layers are ready first. DDP collects them into a small first bucket
+    and then into larger buckets, and all-reduces each bucket as soon as it is full. The model
+    assumes that the backward pass fills the buckets at a constant rate:
+
+        local step   |-- forward, 1/3 --|----------- backward, 2/3 -----------|
+                                           ^ first bucket full                ^ last bucket full
+
+    The communication of a step ends with the later of two all-reduces:
+
+    - An all-reduce of the last bucket, which begins when that bucket is full.
+    - An all-reduce of all gradients, which begins when the last rank has filled its first bucket.
+
+    Source: S. Li et al., "PyTorch Distributed: Experiences on Accelerating Data Parallel Training"
+    (2020), arXiv 2006.15704. The default bucket sizes are the same as in torch.
+    """
 
     first_bytes: float = 2**20
     other_bytes: float = 25 * 2**20
@@ -80,4 +80,4 @@ class DDPOverlapModel:
 
 
 NO_OVERLAP = DDPOverlapModel(first_bytes=math.inf, other_bytes=math.inf)
-"""One bucket for the whole gradient, which is full when the backward pass is over."""
+"""A model with one bucket for the whole gradient, which is full when the backward pass is over."""

@@ -11,8 +11,8 @@ order, so simulations are deterministic.
     WaitNextRound     `not_before_s` after the latest all-reduce finished, but not before the
                       rank's first gradient
     WaitLastStep      immediately; the local step in progress is discarded
-    AllReduceMean     `all_reduce_s` after the last rank has joined; for gradients, less the
-                      overlap with the backward pass; but not before its CPU time has passed
+    AllReduceMean     `all_reduce_s` after the last rank has joined, minus any overlap with the
+                      backward pass, but not before the all-reduce's CPU time has passed
     StartAllReduce    immediately; the all-reduce proceeds in the background
     WaitAllReduce     when the background all-reduce has finished
     WaitGossipEnd     when the rank's `exchange` coroutine has returned
@@ -67,8 +67,8 @@ from lasgd.lab.simulator.rank_state import (
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
 
 STATUS_ROW_BYTES = 88
-"""What a round is charged for each rank's status. It is fixed, so that stored simulations can be
-repeated bit for bit after a column has been added or removed."""
+"""The simulated size of each rank's row in the status header. It is fixed, so that stored
+simulations can be repeated bit for bit after a column has been added or removed."""
 
 
 @dataclass(frozen=True)
@@ -111,8 +111,8 @@ class SimulatedCluster:
         self.ranks = ranks
         self.rounds = 0
         self.ended_s: float | None = None
-        """The virtual time at which training ended. For independent ranks, when the first one
-        ended."""
+        """The virtual time at which training ended. If ranks train independently, it is the time at
+        which the first rank ended."""
         self.average_s = 0.0
         """The virtual time from the end of training until the final average was complete."""
         self._algorithm = algorithm
@@ -146,8 +146,8 @@ class SimulatedCluster:
         for rank in self.ranks:
             rank.replica.final.apply()
             rank.bytes_sent += self._all_reduce_bytes_sent
-        # These refer to the cluster, and the cycle would keep all replicas alive until the next
-        # garbage collection.
+        # These attributes form reference cycles with the cluster, which would keep all replicas
+        # alive until the next garbage collection.
         self._compute = []
         self._communicate = []
         self._exchange = []
@@ -290,7 +290,7 @@ class SimulatedCluster:
             counters.record_loop_end()
 
     def _close(self, coroutine: RankCoroutine) -> None:
-        """Marks a coroutine as ended, and resumes the one that waits for its end, if any."""
+        """Marks a coroutine as ended, and resumes any coroutine that waits for its end."""
         coroutine.has_ended = True
         if coroutine.is_compute:
             self._stop_training(coroutine)
@@ -380,7 +380,7 @@ class SimulatedCluster:
         self.clock.at(end_s, ScheduledCall(self._finish_all_reduce, joined))
 
     def _charge_cpu_time(self, joined: Sequence[Any]) -> float:
-        """Returns the CPU time of an all-reduce, and delays the steps that run meanwhile."""
+        """Returns the CPU time of an all-reduce, and adds it to the steps that it overlaps."""
         first = joined[0]
         cost = self._communication.cpu_cost
         kind = first.run_state.wire
@@ -425,7 +425,7 @@ class SimulatedCluster:
             self._on_round()
 
     def _deliver_async(self, coroutine: RankCoroutine, mean: AllReduceResult) -> None:
-        """Resumes a coroutine that is in WaitAllReduce, or stores the result until it asks."""
+        """Resumes a coroutine that is in WaitAllReduce, or stores the result for that request."""
         start_s = coroutine.wait_start_s
         coroutine.wait_start_s = None
         coroutine.is_async = False

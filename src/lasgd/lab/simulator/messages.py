@@ -36,7 +36,7 @@ class SimulatedConnections:
         self._flows = NetworkFlowSimulator(network)
         self._rng = random.Random(0)
         self._weight_sigma = network.flow_weight_sigma
-        # The messages of each connection. The first one is being transmitted.
+        # The messages of each connection. The first message is being transmitted.
         self._queues: dict[tuple[int, int], deque[tuple[int, ScheduledCall]]] = {}
         self._connection_of_flow: dict[int, tuple[int, int]] = {}
         self._next_update: ScheduledCall | None = None
@@ -68,7 +68,7 @@ class SimulatedConnections:
         self._schedule_update(self._clock.now_s)
 
     def _schedule_update(self, time_s: float) -> None:
-        """Schedules a check for finished transfers at `time_s`, unless an earlier one is due."""
+        """Schedules a check for finished transfers at `time_s`, unless an earlier check is due."""
         if time_s < self._next_update_s:
             if self._next_update is not None:
                 self._next_update.cancel()
@@ -131,7 +131,8 @@ class P2PRequestHandler:
         if request.peer != sender.index:
             sender.rank.bytes_sent += n_bytes
             if values is not None:
-                # In an all-reduce of two ranks, each sends and receives this much.
+                # An all-reduce of two ranks both sends and receives this much, so one direction
+                # costs half of its CPU time.
                 delay_s = self._cpu_cost.seconds(PLAIN, values.numel()) / 2
                 sender.rank.delay_s += delay_s
                 receiver.rank.delay_s += delay_s
@@ -141,8 +142,8 @@ class P2PRequestHandler:
     def receive(self, receiver: RankCoroutine, request: Receive) -> Answer:
         """Returns the oldest matching message.
 
-        If there is none, it returns PENDING, or `StopResponse` if the wait ends with the run and
-        the run has ended.
+        Without such a message, it returns PENDING, or `StopResponse` if the request waits only
+        until the end of the run and the run has ended.
         """
         inbox = receiver.inbox
         if inbox:
@@ -157,7 +158,7 @@ class P2PRequestHandler:
         return PENDING
 
     def schedule_exchange(self, coroutine: RankCoroutine, request: WaitNextGossip) -> Answer:
-        """Schedules a rank's next exchange, `not_before_s` after the previous one started.
+        """Schedules a rank's next exchange, `not_before_s` after its previous exchange started.
 
         The first exchange waits for the rank's first gradient. Returns `StopResponse` after the
         run, else PENDING.

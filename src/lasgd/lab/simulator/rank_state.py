@@ -27,15 +27,15 @@ TimelineCallback = Callable[[int, str, float, float], None]
 `update`, `exchange`."""
 
 PENDING: Any = object()
-"""Returned by a request handler instead of an answer: the coroutine stays suspended until a later
-event resumes it."""
+"""The value that a request handler returns instead of an answer, if the coroutine stays suspended
+until a later event resumes it."""
 
 
 class SimulatedTrainer(Protocol):
     """Computes a simulated rank's real gradients and optimizer steps."""
 
     def begin(self) -> None:
-        """May start the next gradient in the background.
+        """Begins a local step, and may start computing its gradient in the background.
 
         The parameters do not change until `gradient` is called.
         """
@@ -62,7 +62,7 @@ class SimulatedRank:
     """The durations of the rank's local steps in seconds."""
     work: SimulatedTrainer
     stall_s: Callable[[int], float] = lambda local_step: 0.0
-    """Returns how much of a local step's duration is a stall that precedes the computation."""
+    """Maps the index of a local step to the seconds for which the rank stalls before computing."""
     delay_s: float = 0.0
     """The CPU time of communication in the background, which lengthens the next local step."""
     bytes_sent: int = 0

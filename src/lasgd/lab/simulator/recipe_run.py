@@ -1,4 +1,8 @@
-"""Implements `lasgd simulate`: trains the image recipe in virtual time and writes a run folder."""
+"""Implements `lasgd simulate`: trains the image recipe in virtual time and writes a run folder.
+
+`SimulatedRun` is the main class. Its ranks get their batches from `ShardBatches`, and the learning
+curve measures the mean of their replicas.
+"""
 
 from __future__ import annotations
 
@@ -43,16 +47,15 @@ from lasgd.storage.recording.rank_reports import RankReport, build_record, rank_
 from lasgd.storage.run_folder.model_file import save_model
 from lasgd.storage.run_folder.records import write_json_atomically, write_run
 from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
-from lasgd.system.host import available_bytes, usable_cores
-
-# The training batches of simulated ranks, in the order in which real ranks would get them.
+from lasgd.system.host import available_memory_bytes, usable_cores
 
 
 class ShardBatches:
-    """Loads the batches of `shards` fixed shards. Not thread-safe.
+    """Loads the training batches of simulated ranks, in the order in which real ranks get them.
 
-    With a single shard, whichever rank asks gets the next batch of the epoch's permutation, which
-    real ranks divide by speed.
+    The dataset is split into `shards` fixed shards. With a single shard, whichever rank asks gets
+    the next batch of the epoch's permutation, which models how real ranks divide the data by speed.
+    Not thread-safe.
     """
 
     def __init__(self, data: ImageSplits, seed: int, batch_size: int, shards: int):
@@ -73,11 +76,11 @@ class ShardBatches:
         return self._images.batch(epoch, self._sampler.indices(((begin, begin + size),)))
 
 
-# The mean of several model replicas, and their distance from it.
+# The mean of the replicas and their consensus distance
 
 
 def shared_model(replicas: Sequence[Any]) -> Tensor:
-    """Returns the vector to evaluate, (D,). It is valid until the simulation continues."""
+    """Returns the averaged parameters to evaluate, (D,), valid until the simulation continues."""
     latest = replicas[0].latest_mean
     # The mean of the replicas would also hold progress that compression has not sent yet.
     if latest is not None and latest.is_complete:
@@ -88,7 +91,7 @@ def shared_model(replicas: Sequence[Any]) -> Tensor:
 def mean_replica(replicas: Sequence[Any]) -> Tensor:
     """Returns the mean parameter vector of the replicas that are free of NaN and Inf.
 
-    If there is no such replica, it returns the parameters of the first one.
+    If there is no such replica, it returns the parameters of the first replica.
     """
     finite = _finite_replicas(replicas)
     if not finite:
@@ -97,7 +100,7 @@ def mean_replica(replicas: Sequence[Any]) -> Tensor:
 
 
 def consensus_distance(replicas: Sequence[Any]) -> float:
-    """Returns the RMS distance of the finite replicas from their mean, or NaN if there is none."""
+    """Returns the RMS distance of the finite replicas from their mean, or NaN if none is finite."""
     finite = _finite_replicas(replicas)
     if not finite:
         return math.nan
@@ -118,9 +121,13 @@ def _mean(replicas: Sequence[Any]) -> Tensor:
     return total.div_(len(replicas)).to(first.dtype)
 
 
+# The simulated run
+
+
 MAX_TIMELINE_INTERVALS = 1_000_000  # of all ranks together
 COPIES_PER_RANK = 7
-"""Parameters, gradients, momentum, residual, snapshot, rounding errors and the latest mean."""
+"""The number of model-sized tensors that a simulated rank keeps: parameters, gradients, momentum,
+residual, snapshot, rounding errors and the latest mean."""
 
 
 class SimulatedRecipeTrainer:
@@ -137,8 +144,8 @@ class SimulatedRecipeTrainer:
     ):
         """Creates the optimizer and the random number generator of one rank.
 
-        `pool` computes gradients ahead of their virtual time. Without it, they are computed when
-        they are due.
+        `pool` computes gradients ahead of their virtual time. Without a pool, each gradient is
+        computed when it is due.
         """
         self.model = model
         self.optimizer = make_optimizer(settings, model)
@@ -152,7 +159,7 @@ class SimulatedRecipeTrainer:
         self._rng_state = torch.Generator().manual_seed(rank_seed(settings, rank)).get_state()
 
     def begin(self) -> None:
-        """Takes the next batch, and submits its gradient to the thread pool, if there is one."""
+        """Takes the next batch, and starts computing its gradient if there is a thread pool."""
         self._batch = self._batches.take(self._rank)
         self._skipped.add(self._batch.skipped)
         if self._pool is not None:
@@ -179,8 +186,8 @@ class SimulatedRecipeTrainer:
 def may_compute_ahead(model: nn.Module, data: ImageSplits) -> bool:
     """Returns whether gradients can be computed early on other threads, with the same results.
 
-    They cannot if the forward pass updates averaged buffers (BatchNorm) or uses the global RNG
-    (dropout). On a GPU, additional threads would not help.
+    The results would differ if the forward pass updates averaged buffers (BatchNorm) or uses the
+    global RNG (dropout). On a GPU, additional threads would not help.
     """
     if next(model.parameters()).device.type != "cpu" or any(True for _ in model.buffers()):
         return False
@@ -199,7 +206,7 @@ class SimulatedRun:
     """
 
     def __init__(self, settings: SimulationSettings, out: Path, stack: ExitStack):
-        """`stack` releases the threads."""
+        """Builds the ranks and the cluster. Closing `stack` shuts down the gradient threads."""
         self._settings = settings
         self._out = out
         self._data = open_dataset(settings)
@@ -332,7 +339,7 @@ class SimulatedRun:
         print_line(f"{samples:,} samples after {virtual_s:,.1f} virtual seconds")
         consensus = consensus_distance(self._replicas)
         mean = shared_model(self._replicas)
-        # The mean lacks integer buffers, so the state dict takes those of a replica.
+        # The mean lacks integer buffers, so the state dict takes them from a replica.
         weights = self._replicas[0].layout.state_dict(self._trainers[0].model, mean)
         save_snapshot(
             self._out,
@@ -346,7 +353,7 @@ class SimulatedRun:
 
 
 def make_algorithm(settings: TrainSettings) -> registry.Algorithm:
-    """Returns the algorithm that `attach` would use. Raises ConfigurationError for its settings."""
+    """Returns the algorithm that `attach` would use. Raises ConfigurationError if it is invalid."""
     momentum = settings.momentum
     options = settings.explicit_algorithm_settings()
     if settings.supports_outer_momentum:
@@ -363,14 +370,14 @@ def make_algorithm(settings: TrainSettings) -> registry.Algorithm:
 def _configure(
     settings: SimulationSettings, data: ImageSplits, layout: FlatLayout
 ) -> SimulationConfig:
-    """Returns the simulation for `settings`. Raises ConfigurationError if memory is too short."""
+    """Returns the simulation for `settings`. Raises ConfigurationError for too little memory."""
     ranks = settings.world_size
     vector = ModelSize(layout.size, layout.dtype.itemsize)
     needed_bytes = ranks * COPIES_PER_RANK * vector.nbytes
-    if needed_bytes > available_bytes():
+    if needed_bytes > available_memory_bytes():
         raise ConfigurationError(
             f"--ranks: {ranks:,} replicas need about {needed_bytes / 1e9:.3g} GB of memory, and "
-            f"{available_bytes() / 1e9:.3g} GB are free. Use fewer ranks or a smaller model."
+            f"{available_memory_bytes() / 1e9:.3g} GB are free. Use fewer ranks or a smaller model."
         )
     condition = settings.simulated_condition
     return SimulationConfig(
@@ -391,7 +398,7 @@ def _configure(
 
 @contextmanager
 def _isolated_torch_state() -> Iterator[None]:
-    """Limits torch to one thread per gradient, and restores that and the RNG state on exit."""
+    """Limits torch to one thread per gradient. Restores the thread count and RNG state on exit."""
     rng_state = torch.get_rng_state()
     threads = torch.get_num_threads()
     torch.set_num_threads(1)

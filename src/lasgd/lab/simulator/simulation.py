@@ -1,15 +1,18 @@
 """The simulator's Python API, which trains real models on a modeled cluster.
 
-config = SimulationConfig(
-    registry.find("lasgd"),
-    ranks=8,
-    compute=StepTimes(0.1),
-    network=NetworkModel(8, 2.5e6),
-    vector=ModelSize(391_466),
-    samples=8 * 32 * 200,
-)
-cluster, run_states = build_cluster(config, replicas, trainers)
-cluster.run()
+    config = SimulationConfig(
+        registry.find("lasgd"),
+        ranks=8,
+        compute=StepTimes(0.1),
+        network=NetworkModel(8, 2.5e6),
+        vector=ModelSize(391_466),
+        samples=8 * 32 * 200,
+    )
+    cluster, run_states = build_cluster(config, replicas, trainers)
+    cluster.run()
+
+`optimizer_hooks` and `adapt_optimizers` connect the replica of a simulated rank to its optimizers,
+as `lasgd.attach` does on a real rank.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ class SimulationConfig:
     wire: str = "fp32"
     """The wire format of the all-reduces."""
     adapts_steps: bool = False
-    """The `adapt_steps` of `attach`. If it is set, optimizers need `adapt_optimizers`."""
+    """The `adapt_steps` option of `attach`. If it is set, call `adapt_optimizers` for each rank."""
     buckets: DDPOverlapModel = field(default_factory=DDPOverlapModel)
     """How an all-reduce of gradients overlaps with the backward pass."""
     cpu_cost: CpuCost = MEASURED_CPU_COST
@@ -126,11 +129,8 @@ def build_cluster(
     return cluster, run_states
 
 
-# Connects the replica of a simulated rank to its optimizer, as `lasgd.attach` does.
-
-
 def optimizer_hooks(optimizers: Sequence[Optimizer], counters: RankCounters) -> ReplicaHooks:
-    """Returns hooks that clear the optimizers' state after a recovery, and allow for a warm-up."""
+    """Returns hooks that clear the optimizer state after a recovery, and report the warm-up."""
 
     def clear_state() -> None:
         for optimizer in optimizers:

@@ -1,4 +1,8 @@
-"""One machine's part in the run of a DDP program: it joins each attempt, and starts its ranks."""
+"""The agent that runs a DDP program on one machine.
+
+The agent joins each attempt and starts the machine's ranks. Its heartbeat tells the rendezvous that
+the machine is alive and how its ranks have ended, and receives the outcome of the attempt.
+"""
 
 from __future__ import annotations
 
@@ -37,12 +41,10 @@ from lasgd.system.host import host_name
 from lasgd.system.signals import signal_name
 from lasgd.system.tcp import reserve_port
 
-# Tells the rendezvous that a machine is alive and how it has ended, and learns the outcome.
-
-
 INTERVAL_S = 1.0
 WAITING_INTERVAL_S = 0.1
-"""The time between an agent's requests while its ranks run, and while it waits for the others."""
+"""The time between an agent's requests while it waits for other machines. INTERVAL_S is added while
+its ranks run."""
 
 
 def wait_reply(client: StoreClient, operation: str, message: Any, **options: Any) -> Any:
@@ -51,10 +53,10 @@ def wait_reply(client: StoreClient, operation: str, message: Any, **options: Any
 
 
 class Heartbeat:
-    """Reports on a background thread, until the attempt is decided or the server is lost."""
+    """Reports to the rendezvous on a thread, until the attempt is decided or the server is lost."""
 
     def __init__(self, client: StoreClient, agent_id: str, assignment: Assignment, server: str):
-        """`server` is what messages call the machine of the rendezvous."""
+        """`server` is the name of the rendezvous machine in error messages."""
         self.outcome = assignment.outcome
         self._client = client
         self._agent_id = agent_id
@@ -116,7 +118,7 @@ class Agent:
     def __init__(
         self, job: Job, invitation: Invitation, position: int, name: str = "", address: str = ""
     ):
-        """Under --hosts, `name` is the host's, and `address` is where other ranks may reach it."""
+        """Under --hosts, `name` is the host's name, and other ranks reach the host at `address`."""
         self._job = job
         self._invitation = invitation
         self._position = position
@@ -129,7 +131,7 @@ class Agent:
         self._said = ""
 
     def wait_ended(self) -> Outcome:
-        """Returns the outcome of the last attempt. Raises LasgdError if one cannot begin."""
+        """Returns the outcome of the last attempt. Raises LasgdError if an attempt cannot begin."""
         wait_s = self._job.wait_s
         if self._position > 0 and not self._uses_ssh:
             self._wait_reachable(time.perf_counter() + wait_s)
@@ -194,7 +196,7 @@ class Agent:
                 )
                 if assignment:
                     is_valid = assignment.ranks.get(assignment.name) == machine.ranks
-                    require(is_valid, "the first machine", "the ranks", "they are not ours")
+                    require(is_valid, "the first machine", "the ranks", "their count is wrong")
                     return assignment
             except TimeoutError:
                 problem = f"the first machine does not respond at {client.address}"
@@ -257,7 +259,7 @@ def check_command(command: ProgramCommand) -> None:
 
 
 def exit_on_signal(signum: int, frame: object) -> NoReturn:
-    """A handler that raises SystemExit. A second Ctrl-C raises it again, and skips any waiting."""
+    """A signal handler that raises SystemExit. A second Ctrl-C raises again, and ends any wait."""
     if signum != signal.SIGINT:  # `timeout` and closing terminals send their signals twice
         signal.signal(signum, signal.SIG_IGN)
     raise SystemExit(SHELL_SIGNAL_OFFSET + signum)

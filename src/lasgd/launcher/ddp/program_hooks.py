@@ -1,7 +1,8 @@
-"""What `lasgd run` changes in each Python process of a DDP program.
+"""The hooks that `lasgd run` installs in each Python process of a DDP program.
 
-It replaces two public names of PyTorch, `DistributedDataParallel` and `init_process_group`. It also
-checks at the first optimizer step that the program is distributed, and records its exception.
+They replace two public names of PyTorch, `DistributedDataParallel` and `init_process_group`. They
+also check at the first optimizer step that the program is distributed, and record an uncaught
+exception for the launcher.
 """
 
 from __future__ import annotations
@@ -26,10 +27,11 @@ INITIALIZED_FILE = "initialized"
 REFUSAL_FILE = "refusal"
 """The files in `Launch.folder` by which a rank informs its launcher."""
 RANK_PID = "LASGD_RANK_PID"
-"""The variable with the ID of the process that has initialized. Its children inherit it."""
+"""The environment variable with the ID of the process that has called `init_process_group`. Child
+processes inherit it."""
 
 NESTED_LAUNCHER = (
-    "the command starts or numbers its own ranks, but lasgd run has that task. Remove torchrun, or "
+    "the command starts or numbers its own ranks, but lasgd run does that too. Remove torchrun, or "
     "make the program one process that reads RANK and WORLD_SIZE (Accelerate: --num_processes 1)"
 )
 NOT_DISTRIBUTED = (
@@ -44,7 +46,7 @@ WITHOUT_DDP = (
 
 
 def install() -> None:
-    """Makes the changes once PyTorch has been imported."""
+    """Installs the exception hook, and the other hooks once PyTorch has been imported."""
     if launch := Launch.from_environment():
         sys.excepthook = functools.partial(_on_exception, launch, sys.excepthook)
         after_import("torch", functools.partial(_ProgramHooks, launch))
@@ -121,7 +123,7 @@ def _on_exception(launch: Launch, previous: Any, kind: type, error: Any, traceba
 
 
 def _refuse(launch: Launch, message: str) -> NoReturn:
-    """Makes the launcher end the run. The program could catch an exception, and continue."""
+    """Makes the launcher end the run, and exits. An exception could be caught by the program."""
     os.environ[ERROR_FILE] = str(Path(launch.folder, REFUSAL_FILE))
     record_error(ConfigurationError(message))
     # The launcher usually ends this process first, so that its parent prints no traceback.

@@ -2,6 +2,9 @@
 
 An agent repeats "join" until it gets an `Assignment`, and then "report" until it gets an `Outcome`.
 An attempt succeeds when all machines have succeeded, and fails with the first failure.
+
+The rendezvous also checks that all machines run the same command. It compares digests of the
+command's parts, so values such as access tokens are never sent.
 """
 
 from __future__ import annotations
@@ -34,12 +37,10 @@ from lasgd.communication.network.key_value_service import ReplyCallback, Request
 from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.system.terminal import portable_path
 
-# Names the parts in which two commands differ. Their values, such as tokens, are never sent.
-
-
 SOURCE_SUFFIXES = (".json", ".py", ".sh", ".toml", ".yaml", ".yml")
 MAX_SOURCE_BYTES = 2**20
-"""Such a file is compared by its content, and may be in different folders. A larger one is data."""
+"""A source file up to this size is compared by its content, so its folder may differ between
+machines. A larger file counts as data, and is compared by its path."""
 
 _OPTION = re.compile(r"(--[\w.-]+|-[A-Za-z])=?(.*)", re.DOTALL)
 _ASSIGNMENT = re.compile(r"([\w.+/]+)=(.+)", re.DOTALL)  # as in Hydra
@@ -95,7 +96,7 @@ LocalRanks = Annotated[int, Meta(ge=1, le=MAX_LOCAL_RANKS)]
 
 
 class RunSettings(NamedTuple):
-    """What the first machine decides for all."""
+    """The settings that the first machine decides for all machines."""
 
     machines: Count
     max_restarts: Count
@@ -103,31 +104,31 @@ class RunSettings(NamedTuple):
 
 
 class Machine(NamedTuple):
-    """An agent's request to join. The first fields order the machines, equally in each attempt."""
+    """An agent's request to join. The first fields give the machines a stable order."""
 
     position: Count
-    """0 for the machine of rank 0."""
+    """The machine's sort position, which is 0 for the machine of rank 0."""
     name: Label
     place: Label
-    """A digest of its address and its folder."""
+    """A digest of the machine's address and working directory."""
     agent_id: RandomId
-    """It is new in every attempt."""
+    """The agent's random ID, which is new in every attempt."""
     ranks: LocalRanks
     address: Address
-    """Where it could host PyTorch's own store."""
+    """The address at which the machine could host PyTorch's own store."""
     command: dict[str, Label]
-    """The result of `digest_parts`."""
+    """The digests of the parts of the machine's command, from `digest_parts`."""
     keeps_backend: bool
     allows_differences: bool
 
 
 class Outcome(NamedTuple):
-    """How an attempt has ended, or the ranks of one machine."""
+    """How an attempt has ended or, in an agent's report, how its machine's ranks have ended."""
 
     exit_code: Annotated[int, Meta(ge=0, le=255)] = 0
     message: str = ""
     restarts: bool = False
-    """Whether another attempt follows. In a report, whether that might help."""
+    """Whether another attempt follows. In an agent's report, whether a restart might help."""
 
 
 _Report = tuple[RandomId, Outcome | None]
@@ -144,21 +145,25 @@ class Assignment(NamedTuple):
     name: str
     master_address: Address
     outcome: Outcome | None
-    """If there is one already, no rank is started."""
+    """The outcome of the attempt if it is already decided, in which case no rank is started."""
 
 
 @dataclass
 class _Attempt:
     number: int
-    names: dict[str, str] = field(default_factory=dict)  # by agent, like the rest
+    names: dict[str, str] = field(default_factory=dict)  # by agent ID, like the other fields
     machines: dict[str, Machine] = field(default_factory=dict)
-    heard_s: dict[str, float] = field(default_factory=dict)  # until the agent has succeeded
+    heard_s: dict[str, float] = field(default_factory=dict)  # until the agent reports its outcome
     informed: set[str] = field(default_factory=set)
     outcome: Outcome | None = None
 
 
 class Rendezvous:
-    """Runs on the store server's thread. Other threads may use what is not part of a service."""
+    """Starts each attempt once all machines have joined, and decides its outcome.
+
+    It runs on the store server's thread. Other threads may use the members that are not part of
+    `StoreService`.
+    """
 
     operations: Collection[str] = ("join ddp", "report ddp")
 
@@ -167,12 +172,12 @@ class Rendezvous:
         self._now_s = now_s
         self._run_id = os.urandom(8).hex()
         self._current = _Attempt(0)
-        self._attempts: dict[str, _Attempt | None] = {}  # by agent; None while it waits
+        self._attempts: dict[str, _Attempt | None] = {}  # by agent ID; None while the agent waits
         self._stop: Outcome | None = None
 
     @property
     def outcome(self) -> Outcome | None:
-        """The outcome of the last attempt, once no other one follows."""
+        """The outcome of the run's last attempt, or None while the run continues."""
         return self._current.outcome
 
     def stop(self, outcome: Outcome) -> None:
@@ -180,9 +185,9 @@ class Rendezvous:
         self._stop = self._stop or outcome
 
     def wait_informed(self) -> list[int]:
-        """Waits until the machines know the `outcome`. Returns the positions of those that do."""
+        """Waits for the machines to learn the `outcome`, and returns the informed positions."""
         attempt = self._current
-        # After a success, an outage must not make the others believe in a failure.
+        # After a success, an outage must not make the other machines report a failure.
         linger_s = self.settings.timeout_s if self.outcome == Outcome() else LINGER_S
         deadline_s = time.perf_counter() + linger_s
         while len(attempt.informed) < len(attempt.names) and time.perf_counter() < deadline_s:
@@ -233,7 +238,7 @@ class Rendezvous:
     def _add(self, attempt: _Attempt, machine: Machine) -> None:
         if machine.agent_id not in self._attempts:
             self._attempts[machine.agent_id] = None
-            # Some of the others may have given up. Those that have not will ask again.
+            # Some waiting agents may have given up. The remaining ones will ask again.
             attempt.machines.clear()
         attempt.machines[machine.agent_id] = machine
         machines = sorted(attempt.machines.values())[: self.settings.machines]
@@ -281,10 +286,10 @@ def silence(name: str, timeout_s: float) -> Outcome:
 
 
 def _compare(first: Machine, other: Machine) -> str:
-    """Returns in what two machines differ and the remedy, or ""."""
+    """Describes how the commands of two machines differ, with the remedy, or returns ""."""
     if first.keeps_backend != other.keeps_backend:
         return "--keep-backend. Give it to all machines or to none"
     parts = find_differences(first.command, other.command)
     if not parts or first.allows_differences or other.allows_differences:
         return ""
-    return f"{', '.join(parts)}. Use the same on all machines, or add --allow-differences"
+    return f"{', '.join(parts)}. Use the same values on all machines, or add --allow-differences"

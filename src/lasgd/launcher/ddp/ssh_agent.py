@@ -26,20 +26,20 @@ EXPLAINED = 3
 
 
 class Request(NamedTuple):
-    """What to run. It contains the secret, and is therefore not part of the command line."""
+    """The job and environment for one host. It contains the secret, so it is sent through stdin."""
 
     invitation: str
     position: int
     name: str
     home: str
-    """The user's home folder on the launcher's machine. It stands for that on this host."""
+    """The user's home folder on the launcher's machine. This host substitutes its own."""
     folder: str
     environment: dict[str, str]
     job: Any
 
 
 def main() -> int:
-    """Runs the agent. The launcher prints the outcome, so the exit code is 0 with any."""
+    """Runs the agent. The launcher prints the outcome, so a failed run also returns 0."""
     # Without a buffer, the rest of the input is left for rank 0.
     with open(0, "rb", buffering=0, closefd=False) as stream:
         request = Request(*json.loads(stream.readline()))

@@ -43,13 +43,13 @@ SSH_FAILED = 255
 NOT_STARTED = (1, 126, 127)
 """The exit codes of a Python without lasgd, and of a shell that cannot start that Python."""
 TUNNEL_PORTS = range(10_000, 29_000)
-"""No system assigns these to outgoing connections, so a random one is almost always free."""
+"""No system uses these ports for outgoing connections, so a random port is almost always free."""
 
 _MACHINE_VARIABLE = re.compile(
     r"(SSH|XDG|DBUS|SLURM|LASGD_PEER)_.*|.*_(VISIBLE_DEVICES|SOCKET_IFNAME|AFFINITY_MASK)"
     r"|HOME|HOSTNAME|USER|LOGNAME|SHELL|DISPLAY|XAUTHORITY|TMPDIR|KRB5CCNAME"
 )
-"""These describe a machine or a login, so each host keeps its own."""
+"""Matches the environment variables of a machine or a login, which are not sent to the hosts."""
 _TERMINAL_CODE = re.compile(r"\x1b\[[\d;?]*[A-Za-z]")
 
 
@@ -68,7 +68,10 @@ def parse_hosts(text: str | None) -> list[str]:
 def wait_ended(
     names: Sequence[str], job: Job, invitation: Invitation, rendezvous: Rendezvous
 ) -> Outcome:
-    """Runs `job` on the hosts, of which the first has rank 0. `invitation` is to `rendezvous`."""
+    """Runs `job` on the hosts `names`, and returns the outcome. The first host has rank 0.
+
+    `invitation` has the address and the secret of `rendezvous`.
+    """
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
         hosts = []
@@ -83,7 +86,7 @@ def wait_ended(
                 time.sleep(POLL_INTERVAL_S)
             except SystemExit as request:
                 rendezvous.stop(stopped(request, host_name()))
-        # The others end their ranks when they find the tunnel closed, or after the timeout.
+        # Hosts that miss the outcome end their ranks when the tunnel closes, or after the timeout.
         for position in rendezvous.wait_informed():
             with contextlib.suppress(subprocess.TimeoutExpired):
                 hosts[position].process.wait(STOP_GRACE_S + FAILURE_GRACE_S)
@@ -148,7 +151,7 @@ class _Host:
         """Ends the connection and its tunnel."""
         self.process.wait_killed()
         self._reader.join(1.0)
-        if self._tunnel:  # a shared connection (ControlMaster) would keep it
+        if self._tunnel:  # a shared connection (ControlMaster) would keep the tunnel
             with contextlib.suppress(subprocess.TimeoutExpired):
                 cancel = ["ssh", "-O", "cancel", *self._tunnel]
                 subprocess.run(cancel, input=b"", capture_output=True, timeout=2)
@@ -180,7 +183,7 @@ def _is_local(name: str) -> bool:
 
 
 def _quote_path(path: Path) -> str:
-    """Returns `path` for the shell of a host on which the home folder may be another one."""
+    """Returns `path` for the shell of a host whose home folder may differ from the local one."""
     if path.is_relative_to(Path.home()):
         return "~/" + shlex.quote(path.relative_to(Path.home()).as_posix())
     return shlex.quote(str(path))

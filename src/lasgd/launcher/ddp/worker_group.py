@@ -29,7 +29,7 @@ from lasgd.launcher.processes.supervisor import RankCommand, RankExit, start_ran
 from lasgd.system.host import usable_cores
 
 ROOT_CAUSE_S = 5.0
-"""A rank that only blames another one is reported this much later, so that the cause is first."""
+"""A rank's PeerError is reported after this delay, so that its root cause is reported first."""
 SUSPENSION_CHECK_S = 2.0
 
 _OWN_STORE = (
@@ -39,7 +39,7 @@ _OWN_STORE = (
 
 
 class WorkerGroup:
-    """Starts and watches the ranks. `close` kills what is left of them."""
+    """Starts and monitors the ranks of this machine. `close` kills their remaining processes."""
 
     def __init__(
         self, assignment: Assignment, invitation: Invitation, address: str, keeps_backend: bool
@@ -132,7 +132,7 @@ class WorkerGroup:
 
     @property
     def were_independent(self) -> bool:
-        """Whether there are several ranks, and none of these has initialized a process group."""
+        """Whether there are several ranks, but no local rank has initialized a process group."""
         return len(self._hosts) > 1 and not (self._folder / program_hooks.INITIALIZED_FILE).exists()
 
     def poll(self) -> Outcome | None:
@@ -169,7 +169,7 @@ class WorkerGroup:
         return error.text if error else ""
 
     def _find_suspended(self) -> Outcome | None:
-        """Notices a suspended rank, also before the others have connected to it."""
+        """Detects a suspended rank, even before the other ranks have connected to it."""
         now_s = time.perf_counter()
         timeout_s = self._launch.timeout_s
         for rank, child in self._running.items():
@@ -194,7 +194,7 @@ class WorkerGroup:
 
 
 def _precedence(failure: RankExit) -> float:
-    """Orders failures by their time. One without an exception makes the other ranks raise one."""
+    """Orders failures by time. An exit without an exception is first, as the likely root cause."""
     return failure.error.time_s if failure.error else -math.inf
 
 

@@ -23,8 +23,8 @@ from lasgd.launcher.processes.safe_output import print_line
 from lasgd.system import files
 
 ANNOUNCE_AFTER_S = 2.0
-"""The other machines usually end within this time, in which case a launcher does not say that it
-waits."""
+"""How long a launcher waits for the other machines before it prints that it is waiting. They
+usually end within this time."""
 RECOVERY_S = 20.0
 """How long a restarted lighthouse waits for the ranks that it served. Otherwise it could start a
 second run."""
@@ -45,7 +45,7 @@ class Lighthouse(contextlib.AbstractContextManager):
     ):
         """Starts the server, and prints `command`, in which "{}" stands for the invitation.
 
-        The working directory, `name` and the port identify the run. Its start waits for at least
+        The working directory, `name` and the port identify the run, which waits for at least
         `ranks` ranks. An empty `command` is not printed. Raises ConfigurationError.
         """
         key = hashlib.sha256(os.fsencode(f"{os.getcwd()} {name} {options.port}")).hexdigest()[:12]
@@ -73,7 +73,7 @@ class Lighthouse(contextlib.AbstractContextManager):
     @property
     def is_needed(self) -> bool:
         """Whether another machine still trains, or waits for the outcome of the run."""
-        # Members count too, because those that torchrun has started have no launcher.
+        # Member ranks count too, because ranks that torchrun has started have no launcher.
         return self.machines.is_needed or not self.service.exited.issuperset(self.service.present)
 
     def report(self) -> None:
@@ -94,7 +94,7 @@ class Lighthouse(contextlib.AbstractContextManager):
             print_line(f"{time.strftime('%H:%M:%S')}  {status}")
 
     def wait_unneeded(self) -> str:
-        """Serves the other machines after this one's ranks have exited.
+        """Serves the other machines after the local ranks have exited.
 
         Returns why the run has failed, or "" if it has not or if a signal has ended the wait.
         """

@@ -67,15 +67,15 @@ class RankLauncher:
         """Reserves `count` ranks, which start when `supervisor` is entered.
 
         Args:
-            lighthouse: The lighthouse that runs in this process, or the invitation to another one.
+            lighthouse: The lighthouse that runs in this process, or the invitation to a remote one.
             command: Takes a rank and its local rank, and describes the process. Its environment
                 variables take precedence over the launcher's.
             count: The number of ranks on this machine.
             stack: Releases the launcher's resources.
             max_restarts: How many lost nodes are replaced. Default: `DEFAULT_RESTARTS`.
             node_size: The number of ranks in a node.
-            on_lost: Called with a message for each failure, up to the first one that ends the
-                other ranks.
+            on_lost: Called with a message for each failure, up to the first failure that ends
+                the other ranks.
             forwards_sigterm: See `ProcessSupervisor`.
             survives_lost_rank: If false, any failure ends all ranks, without a call of `on_lost`.
 
@@ -84,7 +84,7 @@ class RankLauncher:
         self.local_ranks: dict[int, int] = {}
         """The local rank of every rank that this machine has started."""
         self.script_failure: RankExit | None = None
-        """The first rank whose program has failed by itself, even if it was replaced."""
+        """The exit of the first rank whose own program has failed, even if it was replaced."""
         self.last_reported: RankExit | None = None
         """The failure for which `on_lost` was called last."""
         self._command = command
@@ -98,7 +98,7 @@ class RankLauncher:
         self._lost: set[int] = set()  # the ranks of the nodes that have failed
         # The ranks whose errors can only be a consequence of the first failure in their node.
         self._secondary: set[int] = set()
-        self._abort_reason = ""  # why ranks were terminated that could never have joined the run
+        self._abort_reason = ""  # why ranks that could never join the run were terminated
         self._lighthouse = lighthouse
 
         if isinstance(lighthouse, Lighthouse):
@@ -162,9 +162,9 @@ class RankLauncher:
     def wait_run_ended(self, result: MachineResult) -> str:
         """Reports this machine's `result`, and waits while the run needs it or is undecided.
 
-        The machine of the lighthouse serves the others. Another one waits if it has finished, for
-        the leader's script. Returns why the run has failed, or "" if it has not or if that is
-        unknown.
+        The machine of the lighthouse keeps serving the other machines. Any other machine waits for
+        the leader's script if training has finished. Returns why the run has failed, or "" if it
+        has not or if that is unknown.
         """
         link = self._link
         exit_codes = self.supervisor.exit_codes
@@ -282,9 +282,9 @@ class RankLauncher:
     def _replace(self, status: RankExit, state: str) -> int | None:
         """Replaces a failed rank's node if that may help, and returns the first new rank.
 
-        As long as restarts are left, a rank that was lost during training is replaced. So is one
-        that was lost earlier, or whose program raised an exception during training, unless its
-        predecessor failed in the same way.
+        As long as restarts are left, a rank that was lost during training is replaced. A rank that
+        was lost before training, or whose program raised an exception during training, is replaced
+        too, unless its predecessor failed in the same way.
         """
         first = self.local_ranks[self._nodes[status.rank][0]]
         failure = f"{state} {status.description}"
@@ -295,8 +295,8 @@ class RankLauncher:
             return None
         if not self._restarts_left or self.supervisor.is_ending:
             return None
-        # Waiting for a lighthouse that is down is worthwhile only if the rank was not at fault. One
-        # with a PeerError has waited for it already.
+        # Waiting for a lighthouse that is down is worthwhile only if the rank was not at fault. A
+        # rank with a PeerError has already waited for the lighthouse.
         waits = state == "training" and not is_script_failure(status) and not status.is_peer_error
         if not waits:
             self._link.wait_reported()
@@ -328,7 +328,7 @@ class RankLauncher:
 
 
 def default_environment(ranks: int) -> dict[str, str]:
-    """Returns the variables for a machine with this many `ranks` that the user may override."""
+    """Returns the default environment for `ranks` local ranks. The user's own values are kept."""
     threads = os.environ.get("OMP_NUM_THREADS") or str(max(1, usable_cores() // ranks))
     # Unbuffered output keeps the log of a killed rank complete.
     unbuffered = os.environ.get("PYTHONUNBUFFERED") or "1"

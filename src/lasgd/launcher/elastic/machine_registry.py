@@ -1,9 +1,11 @@
-"""The lighthouse's record of the launchers, from which it decides whether the run has succeeded.
+"""The reports of the launchers, from which the lighthouse decides whether the run has succeeded.
 
-The membership service knows only the ranks that have connected. A launcher also knows those that
-failed before that, and how their scripts ended afterwards. Each launcher always has a request open.
-That is its sign of life, and the reply tells it how the run is going and how it has ended. Like the
-membership service, the registry is rebuilt after a restart.
+Each launcher reports through a `MachineLink` to the lighthouse's `MachineRegistry`. The membership
+service knows only the ranks that have connected. A launcher also knows the ranks that failed before
+connecting, and how the scripts ended after training.
+
+Each launcher always has a request open. The request is its heartbeat, and the reply tells it the
+status of the run. Like the membership service, the registry is rebuilt after a restart.
 """
 
 from __future__ import annotations
@@ -47,8 +49,8 @@ from lasgd.launcher.network.invitation import Invitation
 from lasgd.system.host import MAX_HOST_NAME_LENGTH, host_name
 
 MachineState = Literal["running", "finished", "left", "failed", "lost"]
-"""Whether a machine has ranks, or else how they have ended. One that stops reporting while running
-is lost too."""
+"""Whether a machine's ranks are running, or else how they have ended. A running machine that stops
+reporting is "lost" too."""
 
 REPLY_AFTER_S = 3.0
 """A request is answered after this long, unless the run enters another phase before."""
@@ -57,37 +59,39 @@ SILENT_TIMEOUT_S = 20.0
 OUTAGE_TIMEOUT_S = 120.0
 """The outcome of a run waits this long for a silent machine, because the network may recover."""
 CLOSED_TIMEOUT_S = 4.0
-"""The same if its connection was closed, which usually means that its command was killed."""
+"""The outcome of a run waits this long for a machine whose connection was closed, which usually
+means that its command was killed."""
 MAX_MACHINES = 1024
 
 
 class MachineReport(Struct, frozen=True, omit_defaults=True):
-    """The request of a launcher."""
+    """The state of one machine, which its launcher sends to the lighthouse."""
 
     connection: RandomId
     host: Label = ""
     place: Label = ""
-    """A digest of its host and its folder, by which a command that is repeated keeps its name."""
+    """A digest of the host name and working directory, so a restarted launcher keeps its name."""
     state: MachineState = "running"
     reason: Text = ""
-    """Why it is no longer running."""
+    """Why the machine's ranks are no longer running."""
     exit_codes: Annotated[Sequence[tuple[Rank, int | None]], Meta(max_length=MAX_RANKS)] = ()
     """Every rank that the launcher has started, with its exit code, or with None while it runs."""
     leader: Rank | None = None
     """The rank whose script is expected to save the model, if this machine has finished the run."""
     version: Count = 0
-    """The number of changes so far. Two threads send reports, so they can overtake each other."""
+    """The number of changes to the report. Two threads send it, so versions may be reordered."""
     known_phase: tuple[bool, bool, bool] | None = None
-    """The reply is delayed for as long as this is the `RunStatus.phase`."""
+    """The last `RunStatus.phase` that the launcher has seen. The reply waits for a different phase,
+    or for REPLY_AFTER_S."""
 
 
 class RunStatus(Struct, frozen=True, omit_defaults=True):
-    """The reply to a launcher."""
+    """The status of the run, with which the lighthouse replies to a launcher."""
 
     protocol: Count
     exit_code: int | None = None
     summary: Text = ""
-    """The outcome of the run once that is decided, and why it has failed."""
+    """Why the run has failed, or "". `exit_code` is None until the outcome is decided."""
     has_started: bool = False
     has_ended: bool = False
     """Whether training has finished. The scripts may still be running."""
@@ -104,8 +108,8 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
     """Returns why the run has failed, "" if it has not, or None while that is undecided.
 
     Args:
-        machines: The latest reports. Those of machines that are no longer running are in the order
-            of their ends.
+        machines: The latest report of each machine. Machines that are no longer running are in the
+            order in which they ended.
         missing_for_start: How many more running machines the run needs to start. It is 0 once it
             has started.
     """
@@ -114,7 +118,7 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
         return f"the run cannot start, because a machine has failed: {failures[0]}"
     leaders = [machine.leader for machine in machines if machine.leader is not None]
     if leaders:
-        # The leader's script saves the model, so its end decides, whatever the others have done.
+        # The leader's script saves the model, so its end decides, whatever other ranks have done.
         return _judge_script(machines, leaders[-1])
     states = [machine.state for machine in machines]
     if "finished" in states:
@@ -124,11 +128,14 @@ def judge_run(machines: Sequence[MachineReport], missing_for_start: int) -> str 
     if not machines or states[-1] == "left":
         return ""
     reason = machines[-1].reason or "its ranks were lost"
-    return f"no machine has finished the run. The last one has failed: {reason}"
+    return f"no machine has finished the run. The last machine has failed: {reason}"
 
 
 def _judge_script(machines: Sequence[MachineReport], leader: int) -> str | None:
-    """Like `judge_run`. The script of a rank that no launcher has reported counts as succeeded."""
+    """Returns why the leader's script has failed, "" if it has succeeded, or None while it runs.
+
+    The script of a rank that no launcher has reported counts as succeeded.
+    """
     for machine in reversed(machines):
         exit_codes = dict(machine.exit_codes)
         if leader not in exit_codes:
@@ -183,11 +190,11 @@ class MachineRegistry:
         """The run whose ranks `membership` tracks starts when `machines` machines are ready."""
         self.status = RunStatus(PROTOCOL_VERSION)
         self.host_connection = os.urandom(8).hex()
-        """The connection with which a launcher in the lighthouse's own process reports."""
+        """The connection ID of the launcher that runs in the lighthouse's own process."""
         self.events: queue.SimpleQueue[str] = queue.SimpleQueue()
-        """A sentence for every other machine that joins or leaves."""
+        """The messages that announce when another machine joins or leaves."""
         self.names: dict[int, str] = {}
-        """The machine of every rank that a launcher has started."""
+        """The machine name of every rank that a launcher has started."""
         self.is_needed = False
         """Whether the run is undecided, or another machine may not have learned the outcome."""
         self._membership = membership
@@ -197,7 +204,7 @@ class MachineRegistry:
         self._undecided_s = now_s()  # when the outcome was last undecided
 
     def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback) -> None:
-        """Handles a launcher's report or the relay's event."""
+        """Handles a launcher's report, or the relay's notice that a connection has closed."""
         if len(arguments) != 1:
             raise RequestRejected(f"{operation} takes one argument")
         [payload] = arguments
@@ -260,7 +267,7 @@ class MachineRegistry:
 
     def _add(self, report: MachineReport) -> _Machine:
         # A standalone lighthouse serves the next attempt, whose outcome must not depend on the
-        # machines of the last one.
+        # machines of the previous attempt.
         is_attempt_over = self.status.exit_code is not None and not self.status.has_ended
         if is_attempt_over and self.host_connection not in self._machines:
             self._machines.clear()
@@ -272,7 +279,7 @@ class MachineRegistry:
         return machine
 
     def _choose_name(self, report: MachineReport) -> str:
-        """Returns a name that is unused, or belongs to an earlier command in the same place."""
+        """Returns a name that is unused, or was used by an ended launcher of the same `place`."""
         if report.connection == self.host_connection:
             return host_name()
         taken = {host_name()}
@@ -311,8 +318,8 @@ class MachineRegistry:
         reports = []
         for machine in sorted(self._machines.values(), key=lambda m: min(m.ended_s, m.lost_s)):
             report = machine.report
-            # Ranks exit with their launcher. If one is present, the launcher has only lost a
-            # connection, as when a laptop wakes up, and its next report will come over a new one.
+            # Ranks exit with their launcher. If a rank is present, the launcher has only lost its
+            # connection, as when a laptop wakes up, and will reconnect for its next report.
             has_live_rank = any(rank in self._membership.present for rank, _ in report.exit_codes)
             if report.state == "running" and now_s > machine.lost_s and not has_live_rank:
                 reason = "its command was killed or has lost its connection"
@@ -349,16 +356,20 @@ class MachineRegistry:
         )
 
 
-# Keeps the lighthouse informed about this machine, and learns from it how the run is going.
+# The launcher's side
 
 
 RETRY_INTERVAL_S = 0.5
 DELIVERY_TIMEOUT_S = 5.0
-"""How long the launcher waits for the reply to a change. The background thread then repeats it."""
+"""How long the launcher waits for the reply to a changed report. After that, the background thread
+resends the report."""
 
 
 class MachineLink:
-    """Reports to the lighthouse's `MachineRegistry`. A background thread keeps a request open."""
+    """Reports this machine's state to the `MachineRegistry`, and receives the status of the run.
+
+    A background thread keeps a request open.
+    """
 
     def __init__(self, invitation: Invitation, connection: str = ""):
         """Joins the run, which from here on waits for this machine. Raises LasgdError."""
@@ -374,7 +385,7 @@ class MachineLink:
             on_error.callback(self.close)
             try:
                 self.status = self._request(self.report, SILENT_TIMEOUT_S)
-                """The latest reply. Either thread replaces it."""
+                """The latest `RunStatus`. The caller's and the background thread replace it."""
             except OSError:
                 raise PeerError(
                     f"the lighthouse at {invitation.address} is gone. See the output of the first "

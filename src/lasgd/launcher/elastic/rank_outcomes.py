@@ -36,21 +36,21 @@ class RankOutcome:
 
     exit: RankExit
     state: str = ""
-    """Empty before the first steps, then "training", and finally "finished" or "left"."""
+    """The reported state: "" before the first steps, then "training", then "finished" or "left"."""
     leader: int | None = None
     """The leader at the end of the run, if this rank has finished."""
 
 
 @dataclass(frozen=True)
 class MachineResult:
-    """What the ranks of one machine have achieved.
+    """How the ranks of one machine have ended, and the exit code of its command.
 
     The run as a whole may still fail on another machine.
     """
 
     state: MachineState
-    """It is "lost" if the others have finished the run before this machine's lost ranks could be
-    replaced."""
+    """The machine's final state. It is "lost" if the other machines have finished the run before
+    this machine's lost ranks could be replaced."""
     exit_code: int
     failure: str = ""
     leader: int | None = None

@@ -27,13 +27,13 @@ from lasgd.launcher.network.reachability import SYSTEMS, WSL_NAT, UnreachableErr
 from lasgd.system import files
 
 INVITATION = re.compile(r"lasgd-(?:\d[\w.+]{0,30}-)?([A-Z2-7]{20,})", re.ASCII)
-"""It also matches those of earlier versions, which have a number between two hyphens."""
+"""Matches an invitation, also of earlier versions, which have a number between two hyphens."""
 PROMPT = "-"
 """The value of --join that reads the invitation from the standard input."""
 MAX_FILE_BYTES = 2**14
 CHECKSUM_BYTES = 2  # a CRC-16, which tells a mistyped invitation from a wrong secret
 SECRET_BYTES = 16
-# The flags that an invitation has above the number of the system.
+# An invitation's flag bits. The lower bits of the same byte hold the index into SYSTEMS.
 _HAS_BINARY_SECRET = 0x10
 _HAS_BINARY_ADDRESS = 0x20
 STARTUP_RETRIES = 3  # the first machine may have been started at the same time
@@ -101,7 +101,7 @@ class Invitation(NamedTuple):
 
     @staticmethod
     def wait_given(join: str | None, address: str | None = None) -> Invitation | None:
-        """Returns the result of `given`, after `wait_checked` has succeeded."""
+        """Returns the invitation from `given`, after checking that its lighthouse accepts it."""
         invitation = Invitation.given(join, address)
         if invitation is not None:
             invitation.wait_checked()
@@ -111,7 +111,7 @@ class Invitation(NamedTuple):
     def given(join: str | None, address: str | None = None) -> Invitation | None:
         """Returns the invitation of `--join` or LASGD_INVITATION, or None without one.
 
-        `address`, if given, replaces the one in the invitation.
+        `address`, if given, replaces the address in the invitation.
         """
         if join is None and not os.environ.get("LASGD_INVITATION"):
             return None

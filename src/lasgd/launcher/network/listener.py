@@ -40,9 +40,9 @@ class LighthouseOptions:
     address: str | None = None
     """HOST[:PORT] at which other machines reach this one, through a port mapping or `ssh -R`."""
     host: str | None = None
-    """Local address to listen on. Default: that of the default route, or all with --address."""
+    """Local address to listen on. Default: the default route's address, or all with --address."""
     port: int = 29600
-    """TCP port to listen on. It is the only one that other machines must be able to reach."""
+    """TCP port to listen on. It is the only port that other machines must be able to reach."""
     invitation_file: Path | None = None
     """File that keeps the invitation. Default: a private file in the user's cache folder."""
 
@@ -51,7 +51,7 @@ class Listener:
     """A listening socket, whose invitation stays valid for as long as its file exists."""
 
     def __init__(self, options: LighthouseOptions, file: Path, command: str, renews: bool = False):
-        """Listens, and prints `command` unless it is empty. Its "{}" stands for the invitation.
+        """Listens, and prints `command`, if any, with the invitation in the place of "{}".
 
         With `renews`, the secret in `file` is replaced. Raises ConfigurationError.
         """
@@ -104,8 +104,8 @@ class Listener:
     def _announce(self, invitation: Invitation, command: str, writes_file: bool) -> None:
         """Prints the command for the other machines.
 
-        It includes the secret only on a terminal, which keeps it out of logs, and never one that
-        the user has supplied.
+        It includes the secret only on a terminal, which keeps it out of logs. A secret that the
+        user has supplied is never printed.
         """
         intro = "To add a machine, run this there with the same LASGD_SECRET:"
         argument = invitation.address
@@ -128,7 +128,7 @@ class Listener:
 
     def _write_file(self, invitation: Invitation) -> None:
         try:
-            files.write(self._file, invitation.encode() + "\n")
+            files.write_private(self._file, invitation.encode() + "\n")
         except OSError as error:
             raise ConfigurationError(
                 f"cannot write the invitation to {self._file}: {error.strerror}"
@@ -138,7 +138,7 @@ class Listener:
 def _read_stored(path: Path) -> Invitation:
     """Returns the invitation of an earlier start, unless another user may know its secret."""
     try:
-        files.read(path, 1)
+        files.read_private(path, 1)
         return Invitation.read(str(path))
     except (OSError, ValueError, ConfigurationError):
         raise ConfigurationError(
@@ -175,7 +175,7 @@ def _listen(
         ) from error
 
     host, port = listener.getsockname()[:2]
-    # A wildcard is no address to connect to.
+    # Clients cannot connect to a wildcard address.
     if host == "0.0.0.0":
         host = default_host
     elif host == "::":

@@ -1,4 +1,4 @@
-"""Names the likely cause, and its remedy, when a machine cannot connect to the first one.
+"""Names the likely cause, and its remedy, when a machine cannot connect to the first machine.
 
 The evidence is the way in which a plain TCP connection has failed, this machine's own addresses,
 and the system of the first machine, which its invitation names.
@@ -19,7 +19,7 @@ GUIDE = "docs/how-to/windows-and-mac.md"
 
 WSL_NAT = "wsl_nat"
 SYSTEMS = ("", "linux", "macos", "windows", WSL_NAT, "wsl_mirrored")
-"""The results of `own_system` that an invitation can carry, by their number."""
+"""The results of `own_system` that an invitation can carry. It stores the index."""
 WSL_NAT_REMEDY = (
     "Start another machine first, because a machine that joins needs no open port. Or put "
     "networkingMode=mirrored under [wsl2] in %UserProfile%\\.wslconfig, and run `wsl --shutdown`"
@@ -53,7 +53,7 @@ class UnreachableError(PeerError):
 
 
 def own_system(is_port_mapped: bool) -> str:
-    """Returns the word by which an invitation says what may block connections to this machine."""
+    """Returns the name of this machine's system, which tells what may block connections to it."""
     networking = host.wsl_networking()
     if networking is None:
         return host.NAME.lower()
@@ -126,7 +126,7 @@ def _explain_silence(error: OSError, open_port: str) -> tuple[str, str]:
         )
     remedy = (
         "Check that the first machine is awake and still has this address, and otherwise start it "
-        f"again for a new invitation. If it has, {open_port}"
+        f"again for a new invitation. If the address is unchanged, {open_port}"
     )
     if host.NAME == "macOS":
         remedy += ". On this Mac, allow the terminal under Privacy & Security > Local Network"

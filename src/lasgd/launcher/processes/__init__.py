@@ -1,5 +1,7 @@
 """Local process management: child processes, signal handling and safe terminal output.
 
 `supervisor` runs the ranks, each as a `child` process whose entry point is `rank_main` for a
-Python program or `command_main` for any other command.
+Python script or module of an elastic run, or `command_main` for any other program.
+`program_command` builds their command lines, and `gpus` finds their GPUs. `safe_output` and
+`escaping_console` print untrusted text.
 """

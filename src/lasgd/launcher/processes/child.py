@@ -56,7 +56,7 @@ def wait_stopped(
 ) -> None:
     """Sends `signum` to the children, and waits until they have exited.
 
-    It kills those that are still running after `grace_s`, or once `should_kill()` is true.
+    Children that are still running are killed after `grace_s`, or once `should_kill()` is true.
     """
     for child in children:
         child.send_signal(signum)
@@ -72,7 +72,7 @@ def wait_stopped(
 
 
 def describe_exit(code: int) -> str:
-    """Formats a return code as `exited with code 3`, or a negative one as `was killed by ...`."""
+    """Formats a return code as `exited with code 3`, or as `was killed by ...` if negative."""
     if code >= 0:
         return f"exited with code {code}"
     return f"was killed by {signal_name(-code)}"

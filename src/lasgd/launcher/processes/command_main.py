@@ -3,8 +3,8 @@
 Usage: `python -m lasgd.launcher.processes.command_main COMMAND ARGUMENTS`.
 
 The process that trains may be a descendant of the command, as with a shell script, which would not
-pass signals on. This parent forwards them, and kills all processes of the command when the launcher
-is gone.
+pass signals on. This entry point forwards them to the training process, and kills all processes of
+the command when the launcher is gone.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SHELL_SIGNAL_OFFSET = 128
 
 
 def main(command: list[str]) -> None:
-    """Runs `command`, and ends in the same way."""
+    """Runs `command`, and exits with the same exit code or signal."""
     die_with_parent(int(os.environ[SUPERVISOR_PID_VARIABLE]), with_group=True)
     for signum in (signal.SIGINT, signal.SIGTERM):
         signal.signal(signum, _forward)

@@ -9,10 +9,10 @@ from pathlib import Path
 
 
 def visible_gpus() -> list[dict[str, str]]:
-    """Returns, for each GPU, the environment variables under which a process sees only that one.
+    """Returns, for each GPU, the environment variables under which a process sees only that GPU.
 
-    It imports PyTorch, which takes seconds, unless that was built without CUDA, ROCm and XPU. The
-    list is empty on a Mac, whose only GPU needs no variable.
+    It imports PyTorch, which takes seconds, unless PyTorch was built without CUDA, ROCm and XPU.
+    The list is empty on a Mac, whose only GPU needs no variable.
     """
     if _is_built_without_gpus():
         return []

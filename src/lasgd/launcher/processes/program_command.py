@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from lasgd.common.errors import ConfigurationError
 from lasgd.system.files import is_executable
 
-_RANK_PROCESS = "lasgd.launcher.processes.rank_main"
-_COMMAND_PROCESS = "lasgd.launcher.processes.command_main"
+_RANK_MAIN = "lasgd.launcher.processes.rank_main"
+_COMMAND_MAIN = "lasgd.launcher.processes.command_main"
 
 
 @dataclass(frozen=True)
@@ -37,18 +37,18 @@ class ProgramCommand:
     def argv(self, is_elastic: bool) -> tuple[str, ...]:
         """Returns the command line of the process that the launcher starts.
 
-        A DDP script gets a plain Python, whose signals, tracebacks and exit are the usual.
+        A DDP script runs in a plain Python process, so signals, tracebacks and exit work as usual.
         """
         name, *arguments = self.words
         # -P keeps files in the working directory from shadowing the imports of the entry point.
         python = (sys.executable, "-P", "-m")
         is_file = os.path.isfile(name)
-        interpreter = (_RANK_PROCESS,) if is_elastic else (_COMMAND_PROCESS, sys.executable)
+        interpreter = (_RANK_MAIN,) if is_elastic else (_COMMAND_MAIN, sys.executable)
         if self.is_module:
             return (*python, *interpreter, "-m", name, *arguments)
         if is_file and name.endswith(".sh") and not is_executable(name):
-            return (*python, _COMMAND_PROCESS, "bash", name, *arguments)
+            return (*python, _COMMAND_MAIN, "bash", name, *arguments)
         if is_file and (name.endswith(".py") or not is_executable(name)):
             return (*python, *interpreter, "--", name, *arguments)
         executable = shutil.which(name) or os.path.abspath(name)
-        return (*python, _COMMAND_PROCESS, executable, *arguments)
+        return (*python, _COMMAND_MAIN, executable, *arguments)

@@ -67,7 +67,7 @@ def record_error(error: BaseException) -> None:
 
 
 def read_error(path: Path) -> RankErrorReport | None:
-    """Returns the exception in a rank's error file, or None if that is missing or incomplete."""
+    """Returns the exception in a rank's error file, or None if it is missing or incomplete."""
     try:
         report = json.loads(path.read_text(encoding="utf-8"))
         details = report["lasgd"]

@@ -1,6 +1,6 @@
 """Prints text with control characters escaped, and keeps a run alive if its output fails.
 
-That happens, for example, in `lasgd train | head`.
+The output fails, for example, in `lasgd train | head`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Starts and monitors the rank processes of one machine.
 
-If a rank fails, the others receive SIGTERM and, a few seconds later, SIGKILL, unless
+If a rank fails, the other ranks receive SIGTERM and, a few seconds later, SIGKILL, unless
 `tolerate_failure` accepts the failure. The first Ctrl-C is forwarded to each rank exactly once, and
 the second kills all ranks. docs/design/0001-process-supervisor.md explains why
 torch.distributed.elastic.multiprocessing is not used.
@@ -48,7 +48,7 @@ class RankCommand:
     environment: dict[str, str]  # added to the supervisor's environment
     error_file: Path
     log: Path | None  # receives stdout and stderr; None inherits the supervisor's streams
-    streams: Mapping[str, int | None] = field(default_factory=dict)  # others, as for `Popen`
+    streams: Mapping[str, int | None] = field(default_factory=dict)  # overrides, as for `Popen`
 
 
 @dataclass(frozen=True)
@@ -186,7 +186,7 @@ class ProcessSupervisor:
 
     @property
     def exit_codes(self) -> dict[int, int | None]:
-        """The exit code of every rank, or None for one that is not known to have exited."""
+        """The exit code of every rank, or None for a rank that is not known to have exited."""
         known_codes = {rank: status.code for rank, status in self._result.ended.items()}
         return dict.fromkeys(self._commands) | known_codes
 
@@ -290,13 +290,13 @@ class ProcessSupervisor:
 
 
 def _has_pid_file(command: RankCommand) -> bool:
-    """Returns whether a rank's training process has announced itself, and not withdrawn."""
+    """Returns whether a rank's training process has written its PID file and not removed it."""
     state_file = command.environment.get(STATE_FILE)
     return state_file is not None and pid_file(Path(state_file)).exists()
 
 
 def start_rank(command: RankCommand) -> ChildProcess:
-    """Starts a process whose entry point makes it die with this one."""
+    """Starts a rank process, whose entry point makes it exit when the calling process dies."""
     files.remove(command.error_file)
     environment = os.environ | command.environment
     environment |= {SUPERVISOR_PID_VARIABLE: str(os.getpid()), ERROR_FILE: str(command.error_file)}

@@ -1,11 +1,11 @@
-"""Data augmentation for training batches.
+"""Data augmentation for training batches, and random seeds that are equal on every machine.
 
     shift        random crop of the zero-padded image             for small images
     crop         random resized crop of 8 to 100 % of the area    for large photographs
     large crop   random resized crop of 35 to 100 % of the area   for photographs in short runs
     none         the same preprocessing as in validation
 
-All but the last may be followed by a random horizontal flip, which mirrors the image.
+Every kind except `none` may be followed by a random horizontal flip, which mirrors the image.
 
 All transforms work on uint8, and use torch's global generator, which `seeded_rng` seeds for each
 batch.
@@ -128,15 +128,13 @@ def seeded_rng(seed: int) -> Iterator[None]:
         torch.set_rng_state(state)
 
 
-# Seeds and permutations for augmentation and the validation split, equal on every machine.
-#
-# Permutations are made by sorting the raw output of PCG64, which NumPy guarantees to be stable
-# across releases. NumPy's own `permutation` has no such guarantee.
+# Seeds and permutations
 
 
 AUGMENTATION = 2
+"""The first integer of a `key` that selects the random stream for data augmentation."""
 SPLIT = 3
-"""Identifiers of independent random streams, used as the first integer of a key."""
+"""The first integer of a `key` that selects the random stream for the validation split."""
 
 
 def derive_seed(*key: int) -> int:
@@ -145,7 +143,11 @@ def derive_seed(*key: int) -> int:
 
 
 def permutation(n: int, *key: int) -> np.ndarray:
-    """Returns an int64 permutation of range(n) that depends only on `n` and `key`."""
+    """Returns an int64 permutation of range(n) that depends only on `n` and `key`.
+
+    It sorts the raw output of PCG64, which NumPy guarantees to be stable across releases. NumPy's
+    own `permutation` has no such guarantee.
+    """
     return np.argsort(_raw_bits(n, key), kind="stable").astype(np.int64, copy=False)
 
 

@@ -43,7 +43,7 @@ class Batch:
     def on(self, device: torch.device | str) -> tuple[Tensor, Tensor]:
         """Returns the normalized float32 images and the labels on `device`.
 
-        Raises DataError if there are none.
+        Raises DataError if the batch is empty.
         """
         if not len(self.labels):
             raise lasgd.DataError(f"too many unreadable images: {format_names(self.skipped, 3)}.")
@@ -57,7 +57,7 @@ class Batch:
 
 
 class TrainingImages(Dataset[Batch]):
-    """Loads augmented batches. An unreadable image is replaced by the next readable one."""
+    """Loads augmented batches. An unreadable image is replaced by the next readable image."""
 
     def __init__(self, data: ImageSplits, seed: int):
         self._data = data
@@ -71,15 +71,15 @@ class TrainingImages(Dataset[Batch]):
         return self.batch(int(self._epoch), indices)
 
     def set_epoch(self, epoch: int) -> None:
-        """Selects the random augmentation. `Averaging.batches` calls it before each pass."""
+        """Sets the epoch that seeds the augmentation. `Averaging.batches` calls it every epoch."""
         self._epoch.fill_(epoch)
 
     def share_epoch(self) -> None:
-        """Makes `set_epoch` reach the persistent workers that are started afterwards."""
+        """Moves the epoch to shared memory, so that `set_epoch` reaches workers started later."""
         self._epoch.share_memory_()
 
     def batch(self, epoch: int, indices: Sequence[int]) -> Batch:
-        """Returns the images at `indices`, which are the same whichever rank loads them."""
+        """Returns the augmented images at `indices`, which are the same on every rank."""
         data = self._data
         seed = augment.derive_seed(augment.AUGMENTATION, self._seed, epoch, indices[0])
         with augment.seeded_rng(seed):
@@ -121,7 +121,7 @@ def _load(
     attempts: int,
     indices: Sequence[int],
 ) -> Batch:
-    """Loads the first readable image among the `attempts` that begin at each of `indices`."""
+    """Loads a batch. For each index, it takes the first readable of `attempts` adjacent images."""
     arrays = []
     labels = []
     skipped = []
@@ -154,6 +154,6 @@ def _worker_options(workers: int) -> dict[str, Any]:
 
 
 def _init_worker(parent: int, worker_id: int) -> None:
-    # A rank needs batches until it has stopped, so its workers ignore Ctrl-C. They die with it,
-    # because an orphan would keep the rank's sockets open and hide its death from its peers.
+    # A rank needs batches until it has stopped, so its workers ignore Ctrl-C. They exit with the
+    # rank, because an orphan would keep the rank's sockets open and hide its exit from its peers.
     isolate_worker(parent)

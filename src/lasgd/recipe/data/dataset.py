@@ -40,9 +40,9 @@ VALIDATION_NAMES = ("val", "valid", "validation")
 SPLIT_NAMES = {"train", "training", "test", "testing", *VALIDATION_NAMES}
 
 HELD_OUT_SHARE = 0.2
+"""The fraction of each class that is held out for validation, if there is no validation split."""
 MAX_HELD_OUT = 10_000
-"""The share of each class that is held out for validation. It is smaller if that would be more
-images in total."""
+"""The approximate limit on held-out images. Large datasets hold out a smaller fraction."""
 
 # The standard ImageNet statistics. Gray is the average over the channels.
 RGB: dict[str, Any] = {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
@@ -78,13 +78,13 @@ class ImageSplits:
 
     @property
     def normalization(self) -> Preprocessing:
-        """The preprocessing whose `normalize` suits the pixels of `train` and `val`."""
+        """The preprocessing whose `normalize` matches the pixel range of `train` and `val`."""
         return DIGIT_ARRAYS if isinstance(self.val, ImageArrays) else self.preprocessing
 
     def fingerprint(self) -> dict[str, str]:
         """Returns values that differ if two hosts do not have the same images.
 
-        They cover the names of all files and the contents of some.
+        The values cover the names of all files and the contents of a few files.
         """
         values = {}
         for name, images in (("training", self.train), ("validation", self.val)):
@@ -100,7 +100,7 @@ class ImageSplits:
     def for_run(self, epochs: float) -> ImageSplits:
         """Returns the dataset with the augmentation that suits a run of `epochs`.
 
-        Short runs use larger random crops, because small ones pay off only in long runs. Source:
+        Short runs use larger random crops, because small crops pay off only in long runs. Source:
         https://openreview.net/forum?id=tWVMmMohE4.
         """
         if self.augmentation.kind != "crop" or epochs >= SHORT_RUN_EPOCHS:
@@ -108,7 +108,7 @@ class ImageSplits:
         return replace(self, augmentation=replace(self.augmentation, kind="large crop"))
 
     def describe(self) -> str:
-        """Returns the lines that tell the user what was decided about the images."""
+        """Returns a description of the classes, the splits and the augmentation for the user."""
         validation = "held out for validation" if self.is_val_held_out else "for validation"
         lines = [
             f"data: {len(self.classes):,} classes, {format_count(len(self.train), 'image')} for "
@@ -145,14 +145,14 @@ def open_data(
 
     By default, square images of one size up to 96 pixels keep their size and are augmented with
     random shifts. Other images get random crops resized to 224 pixels. A `pretrained` model gets
-    random crops and its own preprocessing. With `mirror`, both include horizontal flips. Raises
-    DataError if the dataset is missing or has another layout.
+    random crops and its own preprocessing. With `mirror`, shifts and crops are followed by random
+    horizontal flips. Raises DataError if the dataset is missing or has another layout.
     """
     if name_or_path == "digits":
         if needs_rgb or augmentation == "crop" or image_size not in (None, DIGITS.size):
             raise DataError(
-                "the digits have 8x8 gray pixels. A model of a library, --image-size and "
-                "--augmentation crop need pictures; give them with --data DIR."
+                "the digits have 8x8 gray pixels. A timm, torchvision or Hugging Face model, "
+                "--image-size and --augmentation crop need pictures; give them with --data DIR."
             )
         return _open_digits(is_shifted=augmentation != "none")
 
@@ -172,7 +172,7 @@ def open_data(
     native_size, is_gray, bit_depth = _probe(train)
     _probe(val)  # fails before training if no validation image can be read
     if native_size is not None and native_size > MAX_NATIVE_SIZE and native_size != image_size:
-        native_size = None  # these images are resized, like those of different sizes
+        native_size = None  # these images are resized, like images of different sizes
     if augmentation == "auto":
         keeps_size = native_size is not None and pretrained is None
         augmentation = "shift" if keeps_size else "crop"
@@ -209,8 +209,9 @@ def open_validation(
 ) -> ImageSplits:
     """Opens the validation images of a dataset, for a model that knows `classes`.
 
-    Of a dataset without them, all images are used, or those that were held out if the model
-    `was_trained_on` it. Classes are matched by name, and some may be absent. Raises DataError.
+    If the dataset has no validation split, all its images are used, or only the held-out images if
+    the model `was_trained_on` this dataset. Classes are matched by name, and some may be absent.
+    Raises DataError.
     """
     if name_or_path == "digits":
         if preprocessing != DIGITS:
@@ -229,10 +230,11 @@ def open_validation(
 
 
 def find_splits(folder: Path, classes: Sequence[str] = ()) -> tuple[Path, Path | None]:
-    """Returns the folder of the training classes, and that of the validation classes or None.
+    """Returns the folder of the training split, and the folder of the validation split or None.
 
-    They are train/ and val/. Otherwise `folder` holds the class folders itself. A single subfolder
-    that is not one of the known `classes` is entered. Raises DataError for other named splits.
+    The splits are train/ and val/. Without train/, `folder` itself holds the class folders. If its
+    only subfolder is not one of the known `classes`, the search continues there. Raises DataError
+    if the subfolders look like other splits or like several datasets.
     """
     names = list_folders(folder)
     by_name = {name.lower(): folder / name for name in names}
@@ -270,7 +272,7 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
 
 
 def _split_files(files: ImageFiles) -> tuple[ImageFiles, ImageFiles]:
-    """Returns the files for training, and those that are held out for validation."""
+    """Returns the training files and the files that are held out for validation."""
     is_held_out = hold_out(files.labels)
     if not is_held_out.any():
         raise DataError(f"{files.root}: no class has two images, so none is left for validation.")
@@ -296,7 +298,7 @@ def _open_digits(is_shifted: bool) -> ImageSplits:
         classes=tuple(str(label) for label in range(10)),
         train=ImageArrays(pixels[~held_out], labels[~held_out]),
         val=ImageArrays(pixels[held_out], labels[held_out]),
-        # They are never mirrored, because digits are not symmetric.
+        # Digits are never mirrored, because they are not symmetric.
         augmentation=Augmentation("shift" if is_shifted else "none"),
         preprocessing=DIGITS,
     )
@@ -324,8 +326,8 @@ def _load_digits() -> tuple[np.ndarray, np.ndarray]:
 def _probe(files: ImageFiles) -> tuple[int | None, bool, int]:
     """Reads a sample of the images, and returns their side length, color and bit depth.
 
-    The side length is None unless all are squares of one size. The second value tells whether all
-    are grayscale. The bit depth holds the values of all 16-bit images among them.
+    The side length is None unless all images are squares of one size. The second value tells
+    whether all images are grayscale. The bit depth is the most bits that any 16-bit image uses.
     """
     sizes = set()
     modes = set()

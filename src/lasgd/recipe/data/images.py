@@ -33,8 +33,8 @@ EXTENSIONS = (
 )
 
 LISTED_EXTENSIONS = (*EXTENSIONS, ".heic", ".heif", ".jxl", ".jp2")
-"""Photos in these unsupported formats are listed too, so that they are reported as unreadable
-instead of ignored."""
+"""The extensions of the files that count as images. Some unsupported photo formats are included, so
+that their files are reported as unreadable instead of ignored."""
 
 Pixels = np.ndarray  # (H, W, C) uint8
 
@@ -69,7 +69,7 @@ class ImageFiles:
     def find(cls, root: Path, classes: Sequence[str]) -> Self:
         """Lists the files without reading them. A label is an index into `classes`.
 
-        Raises DataError if there are none, or if a folder is not one of the classes.
+        Raises DataError if there are no images, or if a folder is not one of the classes.
         """
         present = list_folders(root)
         unknown = sorted(set(present) - set(classes))
@@ -157,7 +157,10 @@ def open_image(path: Path) -> Iterator[Image.Image]:
 
 @functools.cache
 def _formats() -> list[str]:
-    """Returns Pillow's formats for EXTENSIONS. For others, such as EPS, it may start a program."""
+    """Returns the names of Pillow's formats for EXTENSIONS.
+
+    Other formats are excluded, because Pillow starts an external program for some, such as EPS.
+    """
     formats = Image.registered_extensions()
     return sorted({name for suffix, name in formats.items() if suffix in EXTENSIONS})
 
@@ -190,7 +193,7 @@ def has_images(folder: Path) -> bool:
 
 
 def list_folders(folder: Path) -> list[str]:
-    """Returns the sorted names of the subfolders, except for hidden ones and macOS's metadata."""
+    """Returns the sorted names of the subfolders, except for hidden folders and macOS metadata."""
     with os.scandir(folder) as entries:
         names = [entry.name for entry in entries if entry.is_dir()]
     return sorted(name for name in names if not name.startswith((".", "__MACOSX")))

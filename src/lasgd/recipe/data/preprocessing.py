@@ -22,9 +22,9 @@ BACKGROUNDS = (255, 0, 128)
 """The gray levels onto which transparent pictures are composited, in the order of preference."""
 
 MIN_CONTRAST = 48
+"""The number of gray levels by which a pixel must differ from the background to stay visible."""
 MAX_HIDDEN_SHARE = 0.1
-"""A background hides the pixels that differ from it by fewer than MIN_CONTRAST gray levels. It is
-acceptable if it hides at most MAX_HIDDEN_SHARE of the opaque pixels."""
+"""The largest fraction of the opaque pixels that an acceptable background may hide."""
 
 
 class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False):
@@ -42,7 +42,7 @@ class Preprocessing(BaseModel, frozen=True, extra="forbid", allow_inf_nan=False)
     std: tuple[Annotated[float, Field(gt=0)], ...]
     interpolation: Literal["nearest", "bilinear", "bicubic", "lanczos"] = "bilinear"
     keeps_aspect_ratio: bool = True
-    """If False, both sides are resized to `resize`, instead of only the shorter one."""
+    """If False, both sides are resized to `resize`, instead of only the shorter side."""
     rounds_crop_down: bool = False
     """Whether a crop offset of half a pixel is rounded down, as in Transformers, instead of to an
     even number."""
@@ -145,7 +145,7 @@ def _to_8_bits(image: Image.Image, bit_depth: int) -> Image.Image:
 def _composite(image: Image.Image) -> Image.Image:
     """Composites an RGBA image onto white or, if that would hide its content, onto black or gray.
 
-    Returns RGB.
+    Returns an RGB image.
     """
     alpha = image.getchannel("A")
     if alpha.getextrema() == (255, 255):
@@ -158,7 +158,7 @@ def _composite(image: Image.Image) -> Image.Image:
         level: sum(histogram[max(0, level - MIN_CONTRAST) : level + MIN_CONTRAST])
         for level in BACKGROUNDS
     }
-    # If every background hides too much, the one that hides the least is used.
+    # If every background hides too much, the background that hides the least is used.
     tolerated = max(MAX_HIDDEN_SHARE * sum(histogram), min(hidden.values()))
     level = next(level for level in BACKGROUNDS if hidden[level] <= tolerated)
     result = Image.new("RGB", image.size, (level, level, level))

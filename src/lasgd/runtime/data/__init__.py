@@ -6,7 +6,7 @@ assigns ranges of positions to ranks. Any other loader is one rank's own data, w
 
 Read the modules in this order:
 
-    sampler          `ElasticSampler`, which makes a DataLoader load given positions
+    sampler          `ElasticSampler`, which loads given positions, and `RepeatedLoader`
     batch_iterator   `Averaging.batches` and `Averaging.epochs`
     shared_samples   draws this rank's positions, and records which of them have been trained on
 """

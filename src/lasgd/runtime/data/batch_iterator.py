@@ -21,15 +21,16 @@ from lasgd.runtime.data.shared_samples import DataPosition, SharedData
 Batch = TypeVar("Batch")
 
 WARN_AFTER_BATCHES = 256
-"""This many batches without a step suggest that the loop steps another optimizer."""
+"""The number of batches without a step after which to warn that the loop may be stepping an
+optimizer that is not attached."""
 
 POLL_INTERVAL_S = 0.002
-"""How often a rank that has trained on all its samples checks whether the run has ended or has more
-for it."""
+"""How often a rank that has trained on all its samples checks whether the run has ended or has
+assigned it more samples."""
 
 
 class LoopPosition(TypedDict):
-    """What a checkpoint stores of the training loop."""
+    """The position of the training loop, as a checkpoint stores it."""
 
     epochs_done: Count
     data: DataPosition | None  # None unless the ranks share a dataset
@@ -59,9 +60,9 @@ class BatchIterator:
             counters: This rank's counters.
             on_batch: Called with each batch before it is yielded.
             wait_end: Called when the run has finished.
-            shared: Divides the samples among the ranks. Without it, as for algorithms whose ranks
-                take equally many steps, an ElasticSampler gives fixed shards.
-            shard: Returns the index of this rank among all ranks, and their number.
+            shared: Divides the samples among the ranks. If None, as for algorithms whose ranks take
+                equally many steps, an ElasticSampler gives fixed shards.
+            shard: Returns the index of this rank among all ranks, and the number of ranks.
             on_idle: Called repeatedly while this rank has no samples.
         """
         self._run_state = run_state
@@ -114,7 +115,7 @@ class BatchIterator:
     # Checkpoints
 
     def position(self) -> tuple[int, LoopPosition]:
-        """Returns the samples that the run has trained on, and where its loop is."""
+        """Returns the number of samples that the run has trained on, and the loop's position."""
         data = self.shared.state() if self.shared else None
         # The position also has this rank's samples since the latest round.
         samples = self._run_state.samples if data is None else count(data["trained"])
@@ -155,12 +156,12 @@ class BatchIterator:
         if self._run_state.end is None:
             return True
         # A slow rank still goes through the epochs that the run has reached, so that all ranks end
-        # in the same one, even after an early stop.
+        # in the same epoch, even after an early stop.
         return self._epochs_done / epochs <= self._run_state.progress
 
     @contextlib.contextmanager
     def _within_epoch(self, number: int, epochs: int, budget: int | None) -> Iterator[None]:
-        """Makes `batches` end with epoch `number`, of `epochs` that share the `budget`."""
+        """Makes `batches` stop at the end of epoch `number`. The `budget` has `epochs` epochs."""
         self._epoch_size = (budget, epochs) if budget else None
         self._is_exhausted = False
         # The last epoch ends with the run, so that its evaluation sees the final average.
@@ -188,7 +189,7 @@ class BatchIterator:
 
     @property
     def is_in_past_epoch(self) -> bool:
-        """Whether the run has completed the current epoch, and that is not the last one."""
+        """Whether the run has completed the loop's current epoch. False in the last epoch."""
         return self._run_state.progress >= self._epoch_end_progress
 
     @property
@@ -213,7 +214,7 @@ class BatchIterator:
                     if loop != self._loops:
                         raise ConfigurationError(
                             "two loops over averaging.batches run at the same time. Pass only the "
-                            "main loader to it, and take the batches of the others with next()"
+                            "main loader to it, and take the batches of other loaders with next()"
                         )
                     if self._counters.local_steps != steps:  # unless it accumulates gradients
                         steps = self._counters.local_steps
@@ -231,7 +232,7 @@ class BatchIterator:
 
     @property
     def is_last_batch(self) -> bool:
-        """Whether the latest batch is known to be this rank's last one of the epoch."""
+        """Whether the latest batch is known to be this rank's last batch of the epoch."""
         if self.shared is None or self.shared.cursor is None:
             return self._is_epoch_over
         return self._is_over or not self.shared.has_batch(self._epoch_end_position)
@@ -283,7 +284,7 @@ class BatchIterator:
                     return
 
     def _wait_position(self, shared: SharedData) -> int | None:
-        """Returns this rank's next position, or None if the run ends before it gets one.
+        """Returns this rank's next position, or None if the run ends before one is assigned.
 
         It waits only when a rank joins, and at the end of the run, while the other ranks finish
         their last steps.

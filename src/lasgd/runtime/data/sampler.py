@@ -1,4 +1,9 @@
-"""`lasgd.ElasticSampler`, the replacement for DistributedSampler on unequal and changing ranks."""
+"""Loads a rank's batches from a DataLoader.
+
+`ElasticSampler` replaces DistributedSampler for ranks that differ in speed, or that join and leave.
+`RepeatedLoader` repeats the data of one rank: its own loader, or a fixed shard of an
+ElasticSampler.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +39,8 @@ class ElasticSampler(DistributedSampler):
     may differ, and `set_epoch` need not be called. No sample is skipped, but a lost rank or an
     unusually late round may cause a few batches to be repeated.
 
-    It must be the `sampler` of the DataLoader that is passed to `Averaging.batches`. Outside of
-    that, it behaves like a DistributedSampler over the ranks that torchrun has started.
+    Use it as the `sampler` of the DataLoader that you pass to `Averaging.batches`. Anywhere else,
+    it behaves like a DistributedSampler over the ranks that torchrun has started.
 
     Args:
         dataset: The map-style dataset.
@@ -70,7 +75,7 @@ class ElasticSampler(DistributedSampler):
         return indices
 
     def indices(self, ranges: Ranges) -> list[int]:
-        """Returns the dataset's indices at these positions of the sequence of all passes."""
+        """Returns the dataset indices for `ranges` of positions in the sequence of all passes."""
         indices = []
         for begin, end in ranges:
             while begin < end:
@@ -83,7 +88,7 @@ class ElasticSampler(DistributedSampler):
     def fixed_shard(self, number: int, shard: int, shards: int, batch_size: int) -> range:
         """Returns the first position of each batch of one shard of pass `number`.
 
-        All shards have equally many full batches. The last ones reach into the next pass.
+        All shards have equally many full batches. The last batches reach into the next pass.
         """
         begin = number * self.size
         offset = shard * batch_size
@@ -94,8 +99,9 @@ class ElasticSampler(DistributedSampler):
     ) -> Generator[tuple[Any, int], None, None]:
         """Yields the batch of `loader` for each of the `draws`, and the size of that draw.
 
-        A batch holds one of the equal `parts` of its draw. Only the last draw may be too small to
-        fill it. The loader's workers take draws ahead of the batches that are yielded.
+        A draw is the positions for one step. It is split into `parts` equal parts, and the batch
+        holds part number `part`. Only the last draw may be too small to fill a batch. The loader's
+        workers take draws ahead of the batches that are yielded.
         """
         pending: deque[int] = deque()
 
@@ -108,7 +114,7 @@ class ElasticSampler(DistributedSampler):
                 yield from self.indices(own)
 
         # A DataLoader has asked its sampler for an iterator by the time of its first batch. Any
-        # later request is the script's, which must not take positions from this one.
+        # later request is the script's, which must not take positions from this iterator.
         self._requested = requested()
         try:
             batches = iter(loader)
@@ -123,7 +129,7 @@ class ElasticSampler(DistributedSampler):
             raise unreachable_sampler_error(loader)
 
     def _neighbour(self, single: Ranges) -> Ranges:
-        """Returns a position of the same pass that is next to a `single` one."""
+        """Returns a position that is next to the position in `single`, and in the same pass."""
         position, _ = single[0]
         neighbour = position - 1 if position % self.size else position + 1
         return ((neighbour, neighbour + 1),)
@@ -132,7 +138,8 @@ class ElasticSampler(DistributedSampler):
 def find_sampler(loader: Any) -> ElasticSampler | None:
     """Returns the ElasticSampler of a DataLoader, or None for any other loader.
 
-    Raises ConfigurationError if the loader has one, but no batch or no order of its batches.
+    Raises ConfigurationError if the loader has an ElasticSampler but is empty or has
+    `in_order=False`.
     """
     if not isinstance(loader, DataLoader) or not isinstance(loader.sampler, ElasticSampler):
         return None
@@ -176,7 +183,7 @@ def empty_loader_error(loader: Any) -> ConfigurationError:
 def _part_of(ranges: Ranges, part: int, parts: int) -> Ranges:
     size = math.ceil(count(ranges) / parts)
     _, rest = split(ranges, part * size)
-    # All ranks of a node must take the step, so one without samples repeats the first part.
+    # All ranks of a node must take the step, so a rank without samples repeats the first part.
     own, _ = split(rest or ranges, size)
     return own
 
@@ -188,9 +195,6 @@ def _permutation(size: int, seed: int) -> np.ndarray:
     return torch.randperm(size, generator=generator, device="cpu").numpy()
 
 
-# Repeats the data of one rank: its own loader, or a fixed shard of an ElasticSampler.
-
-
 _END = object()
 
 
@@ -198,7 +202,7 @@ class RepeatedLoader:
     """An endless sequence of passes over a loader. Checkpoints do not record its position."""
 
     def __init__(self, shard: Callable[[], tuple[int, int]]):
-        """`shard` returns the index of this rank among all ranks, and their number."""
+        """`shard` returns the index of this rank among all ranks, and the number of ranks."""
         self._shard = shard
         self._loader: Any = None
         self._batches: Iterator[Any] = iter(())  # the rest of the current pass
@@ -223,7 +227,7 @@ class RepeatedLoader:
         self._next_pass, self._skipped_batches = divmod(steps, steps_per_pass)
 
     def next_batch(self, loader: Any) -> Any:
-        """Returns the next batch of `loader`. Raises ConfigurationError if it has none."""
+        """Returns the next batch of `loader`. Raises ConfigurationError if the loader is empty."""
         if loader is not self._loader:
             self.close()
             self._loader = loader

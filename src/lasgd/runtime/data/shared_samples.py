@@ -1,6 +1,7 @@
 """Connects a DataLoader with an ElasticSampler to the sample schedule.
 
-It draws this rank's batches, counts the samples that were trained on, and saves the position for
+`SampleCursor` tracks this rank's progress through the positions that the shared `SampleSchedule`
+assigns to it. `SharedData` loads those positions as batches, and saves the progress for
 checkpoints. A position is first drawn, then yielded to the training loop, and marked as trained at
 the next optimizer step.
 """
@@ -23,29 +24,28 @@ from lasgd.core.samples.schedule import SamplerReport, SampleSchedule, check_dat
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.runtime.data.sampler import ElasticSampler, batch_size_of, set_epoch
 
-# One rank's progress through the samples that the shared `SampleSchedule` assigns to it.
-#
-# The training thread draws samples and marks them as trained, and the communicator reports that.
-# They need no lock:
-#  1. Each thread replaces the immutable values that it owns, and only reads those of the other.
-#  2. The cursor remembers positions, not offsets into a queue, so it stays correct when a round
-#     changes the queue.
-#  3. A report that misses the latest step only delays its effect until the next round.
-#
-# A reservation is an estimate, and `draw` does not stop at its end. To make it binding, a rank
-# would have to wait for a late round (docs/design/0023-sample-schedule.md).
-
-
 RESERVED_ROUNDS = 2.0
-"""A rank reserves the samples that it needs for this multiple of the longest recent time between
-two rounds."""
+"""How far ahead a rank reserves samples, as a multiple of the longest recent time between two
+rounds."""
 
 ROUND_TIME_DECAY = 0.9
-"""The factor by which that longest time decays in each round."""
+"""The factor by which the longest recent time between two rounds decays in each round."""
 
 
 class SampleCursor:
-    """Draws a rank's sample positions without waiting for rounds, and tracks their training."""
+    """Draws a rank's sample positions without waiting for rounds, and tracks their training.
+
+    The training thread draws positions and marks them as trained, and the communicator reports that
+    progress. The two threads need no lock:
+
+    1. Each thread replaces the immutable values that it owns, and only reads the other's values.
+    2. The cursor remembers positions, not offsets into a queue, so it stays correct when a round
+       changes the queue.
+    3. A report that misses the latest step only delays its effect until the next round.
+
+    A reservation is an estimate, and `draw` does not stop at its end. To make it binding, a rank
+    would have to wait for a late round (docs/design/0023-sample-schedule.md).
+    """
 
     def __init__(
         self,
@@ -62,13 +62,13 @@ class SampleCursor:
         self._latest = schedule
         self._agree = agree
         self.trained: Ranges = ()
-        """Positions that this rank has trained on, sorted. It contains all that no round has
-        confirmed yet."""
+        """The sorted positions that this rank has trained on. Positions that a round has confirmed
+        may be missing."""
         self._drawn: Ranges = ()  # sorted, including the trained ones
         self._untrained: Ranges = ()  # in the order drawn
         self._available: Ranges = ()  # in training order
         self._shared: SampleSchedule | None = None
-        # with the future epochs that this rank has needed
+        # The shared schedule, extended by the future epochs that this rank has needed.
         self._extended: SampleSchedule | None = None
         self._reported_s = math.inf
         self._round_s = 0.0
@@ -90,7 +90,7 @@ class SampleCursor:
         return ranges[0][0]
 
     def peek(self, samples: int, end: float = math.inf) -> Ranges:
-        """Returns this rank's next `samples` positions, but stops at one that is `end` or more."""
+        """Returns this rank's next `samples` positions, stopping at any position from `end` on."""
         self._refill(samples)
         ranges = split(self._available, samples)[0]
         if end != math.inf:
@@ -192,11 +192,11 @@ class BatchSplit(NamedTuple):
     local_rank: int = 0
     ranks: int = 1
     wait_first: Callable[[str, Any], Any] = lambda topic, value: value
-    """Returns the value of local rank 0, for a topic and this rank's value. Collective."""
+    """Takes a topic and this rank's value, and returns the value of local rank 0. Collective."""
 
 
 class DataPosition(TypedDict):
-    """What a checkpoint stores of a shared dataset."""
+    """The progress through a shared dataset, as a checkpoint stores it."""
 
     size: Count
     seed: int
@@ -228,10 +228,10 @@ class SharedData:
         self._batch_sizes = batch_sizes
         self._position: DataPosition | None = None  # from a checkpoint, or of the latest loader
         self._draw_size = 1  # the positions per batch, of all ranks of a node together
-        self._min_draw_size = 1  # the loader drops a smaller one
+        self._min_draw_size = 1  # the loader drops a smaller batch
         self._yielded = 0  # the samples that the loop has received since the latest optimizer step
         self._training_thread = threading.get_ident()
-        self._loop_thread = self._training_thread  # the one that iterates over `batches`
+        self._loop_thread = self._training_thread  # the thread that iterates over `batches`
 
     @property
     def schedule(self) -> SampleSchedule | None:
@@ -246,10 +246,10 @@ class SharedData:
     def bind(
         self, loader: DataLoader[Any], sampler: ElasticSampler, epoch: tuple[int, int] | None
     ) -> None:
-        """Prepares for batches of `loader`. `epoch` is the length of an epoch, as a fraction.
+        """Prepares to draw batches from `loader`.
 
-        The first call precedes the first round. It raises DataError if the dataset does not fit the
-        run.
+        `epoch` is the number of samples per epoch, as (numerator, denominator). The first call
+        precedes the first round, and raises DataError if the dataset does not fit the run.
         """
         if self.cursor is None:
             self._check_dataset(sampler)
@@ -306,7 +306,7 @@ class SharedData:
     def batches(
         self, loader: DataLoader[Any], sampler: ElasticSampler, position: int, end: float
     ) -> Generator[Any, None, None]:
-        """Yields this rank's batches from its next `position` to `end`, or to that of the epoch."""
+        """Yields this rank's batches from `position` until `end` or the end of the epoch."""
         cursor = self.cursor
         assert cursor is not None
         self._loop_thread = threading.get_ident()
@@ -325,7 +325,7 @@ class SharedData:
         cursor.mark_trained(cursor.untrained)
 
     def _draws(self, cursor: SampleCursor, end: float) -> Iterator[Ranges]:
-        """Yields the positions of one batch after another, up to the first incomplete one."""
+        """Yields the positions of one batch after another, up to the first incomplete batch."""
         size = self._draw_size
         while size == self._draw_size:
             ranges = cursor.draw(self._draw_size, end)
@@ -343,8 +343,8 @@ class SharedData:
     def step_done(self, skipped: int) -> None:
         """Marks the batches that were yielded since the previous optimizer step as trained.
 
-        It replaces the full batch that the step has counted, minus `skipped` ones, by their actual
-        size.
+        The step has counted one full batch, minus `skipped` batches. This method corrects the
+        sample counter to the number of samples that were actually yielded.
         """
         if self.cursor is None:
             return
@@ -379,7 +379,7 @@ class SharedData:
     def state(self) -> DataPosition | None:
         """Returns the dataset's size and seed and the trained positions, which fit into JSON.
 
-        These are the positions of all ranks as of the latest round, and this rank's since then.
+        The positions cover all ranks up to the latest round, and this rank up to its latest step.
         """
         if self.cursor is None or self._position is None:
             return self._position  # nothing has been trained on since the run was resumed
@@ -387,13 +387,14 @@ class SharedData:
         return {**self._position, "trained": list(trained)}
 
     def load_state(self, state: DataPosition | None) -> None:
-        """Restores a result of `state` before the first batch. It must be equal on all ranks."""
+        """Restores a saved `state`, which must be equal on all ranks, before the first batch."""
         self._position = state
 
     def _saved_positions(self) -> Ranges:
         """Returns the trained positions of the checkpoint.
 
-        Without a record of them, they are the first ones.
+        If the checkpoint has only a number of samples, that many leading positions count as
+        trained.
         """
         trained = union([(0, self._run_state.samples)])
         if self._position is not None:

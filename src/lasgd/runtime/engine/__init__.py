@@ -8,6 +8,7 @@ the simulator does in virtual time. Read it in this order:
 3. `rounds` runs one round: the status header, the timeout and the bookkeeping.
 4. `averager` computes the round's mean, in full precision or compressed.
 
-`rank_context` holds what these share, and `write_monitor` separates optimizer steps from other
-changes of the model. Only the baseline algorithms use `gradient_sync` and `p2p_worker`.
+`rank_context` holds the state that these modules share, and `write_monitor` separates optimizer
+steps from other changes of the model. Only the baseline algorithms use `gradient_sync` and
+`p2p_worker`.
 """

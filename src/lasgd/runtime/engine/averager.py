@@ -41,15 +41,15 @@ T = TypeVar("T")
 MAX_SEGMENTS = 8
 PIPELINED_SEGMENT_BYTES = 2**17
 SEQUENTIAL_SEGMENT_BYTES = 2**20
-"""A compressed round is split into segments of at least this many bytes per peer. Between sites,
-that keeps the link busy. With Gloo, it limits the temporary memory. Each segment takes about a
-millisecond of CPU time, however small it is."""
+"""The minimum bytes per peer in each segment of a compressed round, for the pipelined ZeroMQ
+transport and for Gloo. With ZeroMQ, segments keep the link busy. With Gloo, they limit the
+temporary memory. Each segment takes about a millisecond of CPU time, however small it is."""
 
 
 MIN_BUFFER_BLOCK = 1024
 MAX_BUFFER_BLOCKS = 64
-"""Sparse rounds compare a fragment's buffers with their latest mean in blocks of at least this many
-elements."""
+"""Sparse rounds compare a fragment's buffers with their latest mean in blocks. A block has at least
+MIN_BUFFER_BLOCK elements, and there are at most about MAX_BUFFER_BLOCKS blocks."""
 
 
 class Averager:
@@ -91,11 +91,11 @@ class Averager:
         return vector, math.fsum(_weights(header)), arrived_s
 
     def _check(self, header: Tensor) -> None:
-        """Raises MalformedMessageError. Call it before the round changes the latest mean."""
+        """Raises MalformedMessageError for an invalid header. Call it before the mean changes."""
         check_header(header.numpy(), self._group.members)
 
     def follow_replica(self) -> None:
-        """Continues with the replica's latest mean, which has a new layout."""
+        """Called after the replica's layout has changed. The base class has nothing to update."""
 
     def set_members(self, members: Sequence[int]) -> None:
         """Discards the communication buffers after a membership change."""
@@ -201,7 +201,7 @@ class CompressingAverager(Averager):
         return result, arrived_s
 
     def _encode(self, codec: Codec, sent: AllReduceInput) -> CompressedRound | None:
-        """Returns None for a sparse round of a fragment that consists of buffers only."""
+        """Encodes the values. Returns None for a sparse round of a fragment with only buffers."""
         if codec.name == "sparse":
             # This codec leaves out the model's buffers, because it could make a variance negative.
             parameters = sent.values.numel() - sent.buffers
@@ -325,9 +325,9 @@ class CompressingAverager(Averager):
     # Changes of the layout or the members
 
     def follow_replica(self) -> None:
-        """Continues with the replica's latest mean, which has a new layout.
+        """Switches to the replica's new latest mean after its layout has changed.
 
-        After a change of the layout, a cycle of full-precision rounds makes it equal on all ranks.
+        A cycle of full-precision rounds then makes that mean equal on all ranks.
         """
         self._all_reduce.free_buffers()
         self._all_reduce.replace_mean(self._replica.store.share_mean())

@@ -9,12 +9,12 @@ thread does not wait for the network:
     WaitLastStep    wait for the end of the training loop           None
 
 A round passes through several layers, whose methods are all called `wait_mean`: each blocks until
-the mean of all ranks has arrived. Baselines that block have no such coroutine, and send their
-all-reduces here from the training thread (rounds.py).
+the mean of all ranks has arrived. Blocking baselines have no `communicate` coroutine, and submit
+their all-reduces from the training thread (`BlockingRounds` in rounds.py).
 
 While the run lasts, only this thread uses the group, because collectives are matched by their
-order. If it fails, it stores the error in the lifecycle, and the training thread raises it at the
-next step boundary.
+order. If the thread fails, it stores the error in the lifecycle, and the training thread raises it
+at the next step boundary.
 """
 
 from __future__ import annotations
@@ -94,8 +94,8 @@ class Communicator(BackgroundComponent):
         if self._coroutine is not None:
             self._drive(self._coroutine, self._handle)
 
-        # A point-to-point baseline needs both. Its `communicate` coroutine only exchanges the
-        # status, and its `compute` coroutine requests the final average afterwards.
+        # A point-to-point baseline also has blocking rounds. Its `communicate` coroutine only
+        # exchanges the status, and its `compute` coroutine requests the final average afterwards.
         if self._coroutine is None or self._context.algorithm.uses_p2p:
             self._serve_blocking_rounds()
 
@@ -142,7 +142,7 @@ class Communicator(BackgroundComponent):
         if not self._is_active():
             return StopResponse()
 
-        # Ranks join and leave here. This one may depart, or learn that the run has ended.
+        # Ranks join and leave here. This rank may depart, or learn that the run has ended.
         self._membership.wait_between_rounds()
         self._enter_ending_if_agreed()
         if not self._is_active():
@@ -169,7 +169,7 @@ class Communicator(BackgroundComponent):
         """Moves the lifecycle to its ending phase, the first time that the run state has an end.
 
         The algorithm and the membership manager set that end without telling this class. So call
-        this whenever one of them has run, before the next round or wait.
+        this method whenever either has run, before the next round or wait.
 
         Raises DivergenceError, which ends the thread, if the reason is that all ranks diverged.
         """

@@ -2,8 +2,8 @@
 
 1. The communication hook starts a bucket's all-reduce and returns a future. Hooks run in the same
    order on all ranks.
-2. A thread for each bucket waits for the previous one and for its all-reduce, and completes the
-   future. The communicator cannot do this, because its collectives may queue behind a bucket.
+2. A thread for each bucket waits for the previous bucket and for its own all-reduce, and completes
+   the future. The communicator cannot do this, because its collectives may queue behind a bucket.
 3. DDP ends the backward pass when all futures are complete, so the training thread then sees their
    writes.
 4. If an all-reduce fails, the failure is recorded and the future is completed anyway. The
@@ -91,8 +91,8 @@ class DDPGradientSync(RuntimeComponent):
 
         gradient_group = transport.wait_gradient_group(self._timeout_s)
         self._gradient_group = gradient_group
-        self._waiter: threading.Thread | None = None  # that of the latest bucket
-        # The training thread may be blocked inside DDP when this rank or another one fails. Both
+        self._waiter: threading.Thread | None = None  # the thread of the latest bucket
+        # The training thread may be blocked inside DDP when this rank or a peer fails. Both
         # callbacks close the process group, which makes its pending collectives fail.
         context.lifecycle.call_on_failure(gradient_group.leave)
         rounds.watch_peers(gradient_group.check_peers)
@@ -108,12 +108,12 @@ class DDPGradientSync(RuntimeComponent):
         self._ddp = _ReleasableDDP(model, gradient_group, self._forward)
         self.module = self._ddp
         """The wrapper that the training loop calls instead of the model."""
-        # The method carries no annotations because DDP compares them with classes, and here they
+        # `_reduce` carries no annotations because DDP compares them with classes, and here they
         # would be strings.
         self._ddp.register_comm_hook(None, self._reduce)
         first = next(parameter for parameter in model.parameters() if parameter.requires_grad)
         self._handles = [
-            # Ahead of the model's own hooks, whose errors would be taken for those of DDP.
+            # Ahead of the model's own hooks, whose errors would be mistaken for DDP's errors.
             model.register_forward_pre_hook(CopySafeHook(self._on_forward), prepend=True),
             # Detects local gradient accumulation after the all-reduce. For speed, only one
             # parameter is watched.
@@ -159,7 +159,7 @@ class DDPGradientSync(RuntimeComponent):
         if self._timeout_s != self._context.timeout_s:
             self._timeout_s = self._context.timeout_s
             self._gradient_group.set_timeout(self._timeout_s)
-        *earlier, last = self._waits  # the last is that of the backward pass
+        *earlier, last = self._waits  # the last wait is in the backward pass
         for begin_s, end_s in earlier:
             self._context.step_timer.record_wait(begin_s, end_s, before="update")
         self._context.step_timer.record_wait(*last, before="compute")

@@ -1,7 +1,7 @@
 """Handles point-to-point messages for gossip and parameter-server algorithms.
 
 An algorithm's `compute` coroutine sends and receives on the training thread. Its `exchange`
-coroutine, if it has one, runs on a second background thread. Each of the two reads its own channel.
+coroutine, if it has one, runs on a second background thread. Each coroutine reads its own channel.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class P2PWorker(BackgroundComponent):
     ) -> ReceivedMessage | StopResponse:
         """Waits for a message.
 
-        Raises PeerError if it has the wrong size, or if a specific peer times out. Receiving from
-        any rank has no timeout, because the communicator's rounds detect lost ranks.
+        Raises PeerError if the message has the wrong size, or if a specific peer times out.
+        Receiving from any rank has no timeout, because the communicator's rounds detect lost ranks.
         """
         begin_s = time.perf_counter()
         timeout_s = self._context.timeout_s
@@ -153,7 +153,7 @@ class P2PWorker(BackgroundComponent):
         )
 
     def _wait_due(self, interval_s: float) -> StopResponse | None:
-        """Waits until the next gossip exchange is due. Returns StopResponse if there is none."""
+        """Waits until the next gossip exchange is due. Returns StopResponse if the run is over."""
         now_s = time.perf_counter()
         if self._due_s is None:
             self._due_s = now_s

@@ -20,7 +20,7 @@ from lasgd.runtime.monitoring.stats import RankStatusHistory
 class RankContext:
     """The objects that one rank's threads, hooks and monitors share.
 
-    docs/explanation/concurrency.md says which thread may write to each.
+    docs/explanation/concurrency.md says which thread may write to each object.
     """
 
     algorithm: Algorithm
@@ -32,8 +32,8 @@ class RankContext:
     warn: Callable[[str], None]
     """Reports a problem that does not end the run. Thread-safe."""
     shared_data: SharedData | None = None
-    """None if ranks take equally many steps or have their own data, so that no samples are
-    rebalanced."""
+    """Divides the samples of an ElasticSampler among the ranks. None if the algorithm does not
+    support elastic runs, in which case every rank keeps a fixed shard."""
     is_member: bool = True
     """False if this rank takes no part in rounds, because the leader of its node does."""
 

@@ -2,6 +2,9 @@
 
 A round passes through three layers. The `MembershipManager` decides what happens if a rank is lost
 in it, the `RoundExecutor` adds the status header and the timeout, and the `Averager` communicates.
+
+Rounds run on the communicator thread. Blocking baselines request them from the training thread,
+through `BlockingRounds`.
 """
 
 from __future__ import annotations
@@ -33,8 +36,8 @@ from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.runtime.monitoring.round_warnings import RoundWarnings
 
 MAX_INTERPRETER_S = 0.005
-"""A round holds the GIL for at most about this long. If a GPU computes, the rest of the round's CPU
-time delays no step."""
+"""The longest time for which a round is assumed to hold the GIL. If the model is on a GPU, the rest
+of the round's CPU time delays no step."""
 
 
 class RoundExecutor:
@@ -48,14 +51,14 @@ class RoundExecutor:
         self._averager = averager
         self._membership = membership
         self._due_s: float | None = None  # None if the next round has not been scheduled
-        # The next header reports these two about the previous round, which measures the link.
+        # The next header reports these two values of the previous round, to measure the link.
         self._round_s = 0.0
         self._is_typical = False
         self._thread_s: float | None = None  # the thread's CPU time when the latest round began
         self._warnings = RoundWarnings(context.group.rank, context.run_state)
 
     def schedule(self, delay_s: float) -> float:
-        """Returns the `time.perf_counter()` of the next round, `delay_s` after the previous one."""
+        """Returns the `time.perf_counter()` of the next round, `delay_s` after the latest mean."""
         previous_end_s = self.arrived_s or time.perf_counter()
         self._due_s = previous_end_s + delay_s
         return self._due_s
@@ -141,7 +144,7 @@ class RoundExecutor:
     def _remember_duration(
         self, sent: AllReduceInput, mean: AllReduceResult, begin_s: float, arrived_s: float
     ) -> None:
-        """Stores what the next round's header reports about this one."""
+        """Stores this round's duration and whether it was typical, for the next round's header."""
         self.arrived_s = arrived_s
         # The duration includes waking up and taking the snapshot. Otherwise every round would start
         # late by that time.
@@ -155,19 +158,17 @@ class RoundExecutor:
         self._is_typical = sent.purpose is RoundPurpose.ORDINARY and not is_too_small
 
 
-# Passes the all-reduces of blocking baselines from the training thread to the communicator.
-#
-# A blocking algorithm, such as local SGD, requests all-reduces from its `compute` coroutine. Only
-# the communicator may use the group, so the training thread puts each request in one queue, and
-# waits for the result in another. LASGD makes no such requests.
-
-
 POLL_INTERVAL_S = 1.0
 """How often a thread that waits on a queue checks whether the other thread or a peer has failed."""
 
 
 class BlockingRounds(RuntimeComponent):
-    """The queues of requests and results between the training thread and the communicator."""
+    """Passes the all-reduces of blocking baselines from the training thread to the communicator.
+
+    A blocking algorithm, such as local SGD, requests all-reduces from its `compute` coroutine. Only
+    the communicator may use the group, so the training thread puts each request in one queue, and
+    waits for the result in another queue. LASGD makes no such requests.
+    """
 
     def __init__(
         self, context: RankContext, rounds: RoundExecutor, communicator_ended: threading.Event
@@ -205,7 +206,7 @@ class BlockingRounds(RuntimeComponent):
         return self.wait_result()
 
     def submit(self, request: AllReduceMean) -> None:
-        """Queues an all-reduce. Only one may be pending."""
+        """Queues an all-reduce. Only one all-reduce may be pending at a time."""
         self._requests.put(request)
 
     def wait_result(self) -> AllReduceResult | FailedResponse:

@@ -15,7 +15,7 @@ requests until a hook reports that the script has done the work:
     completed request              ComputeGradient      StepOptimizer
 
 Any other request, such as an all-reduce, is answered inside the hook by a component, and may block.
-LASGD makes none. Its communication runs on another thread (communicator.py).
+LASGD makes no such requests. Its communication runs on another thread (communicator.py).
 
 Components are the objects that have work to do around each step. `_create_step_components` in
 runtime/workers.py lists them:
@@ -54,7 +54,7 @@ class StepDriver:
         """Creates the coroutine, without running it yet.
 
         The `components` are called at every step, in order. If several of them handle one type of
-        request, the first takes precedence.
+        request, the first component takes precedence.
         """
         self._replica = context.replica
         self._lifecycle = context.lifecycle
@@ -118,7 +118,7 @@ class StepDriver:
 
         # The step is counted first, because the algorithm may send the counters in a round.
         self._timer.step_done(now_s)
-        # The timer adds one batch of samples for every step, which is too many for skipped ones.
+        # The timer adds one batch of samples for every step, which is wrong for skipped steps.
         counters = self._replica.counters
         counters.add_samples(-skipped * counters.batch_size)
 

@@ -23,7 +23,7 @@ class WriteMonitor:
     """Checks for external writes before each optimizer step, and accepts the values after it."""
 
     def __init__(self, context: RankContext, is_enabled: bool, checks_steps: bool):
-        """Creates a monitor, which does nothing unless it `is_enabled`.
+        """Creates a monitor, which does nothing unless `is_enabled` is set.
 
         Without `checks_steps`, it checks only before the first step.
         """
@@ -50,10 +50,10 @@ class WriteMonitor:
             self._detector.check()
 
     def before_step(self) -> None:
-        """Checks for writes at the start of a local step. The first two calls synchronize."""
+        """Checks for writes at the start of a local step. The first two calls sync the GPU."""
         self._steps += 1
         self.undo_initial_writes()
-        # A statistic changes before the first step, or else before the second.
+        # A running statistic changes before the first step, or else before the second.
         if self._steps <= 2:
             self._find_initial_writes()
         self.check()
@@ -77,7 +77,7 @@ class WriteMonitor:
         self._warn_if_undone(after_steps=WINDOW_STEPS)
 
     def changed_parameters(self) -> list[str]:
-        """Returns the watched parameters that have changed since the latest step. Synchronizes."""
+        """Returns the watched parameters changed since the latest step. Synchronizes the GPU."""
         if self._detector is None or not self._checks_steps:
             return []
         changed = self._detector.wait_changed()
@@ -96,7 +96,7 @@ class WriteMonitor:
         """Restores the weights of a joined or resumed run if the script has overwritten them.
 
         The run's model already contains whatever the script does to its weights before training.
-        This has an effect only once after `continue_run`.
+        This method has an effect only once after `continue_run`.
         """
         run_weights = self._run_weights
         self._run_weights = None
@@ -164,7 +164,7 @@ class WriteMonitor:
             )
 
     def _warn_if_undone(self, after_steps: int) -> None:
-        """Warns of a write that the leader has not made within `after_steps` of this rank's."""
+        """Warns if the leader has not matched a write of this rank within `after_steps` steps."""
         unmatched = self._writes.unmatched
         counters = self._replica.counters
         if unmatched is None or counters.local_steps < unmatched[0] + after_steps:
@@ -179,7 +179,7 @@ class WriteMonitor:
 
 
 def _is_mask(buffer: TensorSlot) -> bool:
-    """Returns whether a buffer holds zeros, ones and nothing else. Synchronizes."""
+    """Returns whether a buffer holds zeros, ones and nothing else. Synchronizes the GPU."""
     is_zero = buffer.values() == 0
     is_one = buffer.values() == 1
     return bool((is_zero | is_one).all() & is_zero.any() & is_one.any())

@@ -23,7 +23,7 @@ class RuntimeComponent:
         start, (begin, gradient_done, step_done) in each step, finish,
         wait_finalized, close, wait_closed
 
-    After an error, it continues with `close`.
+    After an error, the training thread skips to `close`.
     """
 
     def request_handlers(self) -> RequestHandlers:
@@ -37,7 +37,7 @@ class RuntimeComponent:
         """
 
     def begin(self) -> None:
-        """Called from the first gradient on, or when the rank leaves without one.
+        """Called at every gradient, and whenever rounds must begin although there is no gradient.
 
         It must be idempotent and signal-safe.
         """
@@ -111,7 +111,7 @@ class BackgroundComponent(RuntimeComponent):
     def wait_closed(self, timeout_s: float) -> None:
         """Joins the background thread for up to `timeout_s`.
 
-        It is a daemon, so it cannot block process exit.
+        The thread is a daemon, so it cannot block process exit.
         """
         if self._thread.ident is not None:
             self._thread.join(timeout_s)
@@ -129,7 +129,7 @@ class BackgroundComponent(RuntimeComponent):
         finally:
             if self._coroutine is not None:
                 self._coroutine.close()
-            # This comes last, so that whoever waits for it also sees the failure.
+            # The event is set last, so that a thread that waits for it also sees the failure.
             self.ended.set()
 
     def _run(self) -> None:

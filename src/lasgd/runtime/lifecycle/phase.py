@@ -5,8 +5,8 @@
       │                 └───────fail───────────┴──> failed ───────────close───────────┤
       └──────────────────────────────close─────────────────────────────────────────────┘
 
-The training thread triggers `start` and `close`, and the communicator thread the other events.
-Those may arrive after the training thread has closed, in which case they have no effect.
+The training thread triggers `start` and `close`, the communicator thread triggers `agree_end` and
+`average`, and any thread may trigger `fail`. Events that arrive after `close` have no effect.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class RunLifecycle:
     def move(self, event: str) -> LifecyclePhase:
         """Makes the transition for `event` and returns the new phase.
 
-        Raises InternalError if it is illegal.
+        Raises InternalError if the transition is illegal.
         """
         with self._lock:
             if (self.phase, event) not in MOVES:
@@ -92,7 +92,7 @@ class RunLifecycle:
             return self.phase
 
     def fail(self, error: BaseException, source: str) -> None:
-        """Stores an `error` of the thread named `source` as this rank's failure, if it has none."""
+        """Stores `error` from `source` as this rank's failure, unless a failure is stored."""
         failure = error
         # Unexpected exceptions must reach the training thread too.
         if devices.is_out_of_memory(error):

@@ -6,5 +6,6 @@ and run state. Start with `manager`, which describes one membership change.
 - At the start, `initial_sync` compares settings and models, and copies weights with `broadcast`.
 - `frozen_weights` sends a joining rank the tensors that are not averaged, and notices if an
   optimizer begins to train them.
-- At the end, `final_rounds` completes the final average despite lost ranks.
+- At the end, `final_rounds` completes the final average despite lost ranks, and makes the tensors
+  that are not averaged equal.
 """

@@ -1,13 +1,15 @@
-"""Copies tensors from one rank to the others. It is the only way in which weights are sent whole.
+"""Copies tensors from one rank to the other ranks, and logs the progress of long transfers.
 
-The source lists the digests of its tensors, and every rank answers which ones it lacks. Those
-travel in chunks along a chain of the ranks that lack any. Each forwards a chunk while it receives
-the next one, so no link carries them twice. Every step is one all-to-all:
+The source lists the digests of its tensors, and every rank answers which tensors it lacks. The
+missing tensors travel in chunks along a chain of the ranks that need them. Each rank forwards a
+chunk while it receives the next chunk, so no link carries a chunk twice. Every step is one
+all-to-all:
 
     step k   the rank at position p sends chunk k - p to its successor; the source has position 0
 
 Timeouts apply to each step. A tensor is written only when all of it has arrived, and need not
-travel again if the transfer is repeated. A rank with another precision than the source converts it.
+travel again if the transfer is repeated. A rank converts the tensor if its precision differs from
+the source's.
 """
 
 from __future__ import annotations
@@ -29,9 +31,6 @@ from lasgd.common.errors import format_ranks
 from lasgd.common.protocol import Count, Label, require
 from lasgd.communication.rendezvous.group import RankGroup
 
-# Reports the progress of a long transfer in the log.
-
-
 QUIET_S = 2.0
 """A transfer is reported only once it has taken this long."""
 
@@ -39,7 +38,7 @@ LOG_INTERVAL_S = 10.0
 
 
 class TransferProgress:
-    """The progress of one transfer. `label` describes it, as in "rank 1 receives weights"."""
+    """Logs the progress of a long transfer under a `label` such as "rank 1 receives weights"."""
 
     def __init__(self, label: str, total_bytes: int):
         self._label = label
@@ -77,7 +76,8 @@ class TransferProgress:
 MIN_CHUNK_BYTES = 2**18
 MAX_CHUNK_BYTES = 2**22
 CHUNKS = 32
-"""A transfer has this many chunks, within those limits. Each receiver delays the end by one."""
+"""The number of chunks per transfer, unless their size would be outside MIN_CHUNK_BYTES to
+MAX_CHUNK_BYTES. Each further receiver prolongs the transfer by one chunk."""
 
 MAX_RESIZED_ELEMENTS = 2**20
 """Limits the memory that another rank can make this rank allocate for a resized buffer."""
@@ -102,11 +102,11 @@ def wait_broadcast(
     what: str = "weights",
     known: Iterable[Tensor] = (),
 ) -> None:
-    """Overwrites `tensors` with those of rank `source`, by default the lowest rank. Collective.
+    """Overwrites `tensors` with their values on `source`, by default the lowest rank. Collective.
 
-    A rank that needs no copy passes no tensors. One that also occurs among the tensors `known` is
-    taken from there. The source never writes to its tensors, so it may be in a backward pass.
-    `what` names the data in progress reports.
+    A rank that needs no copy passes no tensors. A missing tensor that equals a tensor in `known` is
+    copied locally instead of being sent. The source never writes to its tensors, so it may be in a
+    backward pass. `what` names the data in progress reports.
     """
     if group.world_size == 1:
         return
@@ -137,7 +137,7 @@ def wait_broadcast(
     for rank, answer in zip(group.members, answers, strict=True):
         if answer:
             is_valid = rank != source and max(answer) < len(listing)
-            require(is_valid, f"rank {rank}", f"what it lacks of {what}", "the source has no such")
+            require(is_valid, f"rank {rank}", f"what it lacks of {what}", "no such tensor exists")
             chain.append(rank)
     if len(chain) == 1:
         return
@@ -151,7 +151,7 @@ def _source_dtypes(
     targets: Sequence[Tensor], listing: _Listing, sender: str, what: str
 ) -> list[torch.dtype]:
     """Returns the dtype that each tensor has on the source. Raises MalformedMessageError."""
-    problem = "they do not have the expected sizes"
+    problem = "the tensors do not have the expected sizes"
     require(not targets or len(targets) == len(listing), sender, what, problem)
     convertible = {str(dtype): dtype for dtype in INTERCHANGEABLE_DTYPES}
     dtypes = []
@@ -171,7 +171,7 @@ def _copy_known(
     lacking: Sequence[tuple[int, str]],
     known: Iterable[Tensor],
 ) -> list[tuple[int, str]]:
-    """Fills the targets whose wanted digest is that of a `known` tensor, and returns the others."""
+    """Fills targets from `known` tensors with the wanted digest. Returns the rest of `lacking`."""
     by_digest = {digest(tensor): tensor for tensor in known}
     remaining = []
     for index, wanted in lacking:
@@ -213,7 +213,7 @@ def _wait_forwarded(
         if is_source:
             chunk = next(chunks, empty)
         if position + 1 < len(chain):
-            sent[rows[position + 1]] = chunk  # a receiver has got it in the previous step
+            sent[rows[position + 1]] = chunk  # a receiver got this chunk in the previous step
         if is_receiver:
             number = step - position + 1
             chunk = empty
@@ -231,7 +231,7 @@ def _wait_forwarded(
 def _read_chunks(
     tensors: Sequence[tuple[Tensor, torch.dtype]], chunk_bytes: int
 ) -> Iterator[Tensor]:
-    """Yields the bytes of the tensors in chunks of equal size, except for the last one."""
+    """Yields the bytes of the tensors in chunks of equal size, except for the last chunk."""
     pending = bytearray()
     for tensor, dtype in tensors:
         for part in _host_parts(tensor, dtype):
@@ -278,9 +278,10 @@ def _write(tensor: Tensor, dtype: torch.dtype, content: bytearray) -> None:
 def wait_resized(
     group: RankGroup, tensors: Sequence[Tensor], may_be_source: bool, timeout_s: float
 ) -> int | None:
-    """Gives `tensors` their shapes on the lowest rank that `may_be_source`, and returns that rank.
+    """Resizes `tensors` to their shapes on the lowest rank that passes `may_be_source=True`.
 
-    Collective. Shapes differ if a forward pass resizes buffers, and some rank has not run one.
+    Returns that rank, or None if there is no such rank. Collective. Shapes differ if a forward pass
+    resizes buffers, and some rank has not run a forward pass yet.
     """
     own_shapes = None
     if may_be_source:
@@ -294,7 +295,7 @@ def wait_resized(
 
 
 def _resize(tensors: Sequence[Tensor], shapes: Sequence[list[int]], sender: str) -> None:
-    problem = f"there are {len(shapes)}, not {len(tensors)}"
+    problem = f"there are {len(shapes)} shapes, not {len(tensors)}"
     require(len(shapes) == len(tensors), sender, "shapes", problem)
     for tensor, shape in zip(tensors, shapes, strict=True):
         if shape == list(tensor.shape):

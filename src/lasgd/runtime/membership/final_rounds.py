@@ -1,4 +1,4 @@
-"""Completes the final average even if ranks are lost during it.
+"""Makes all ranks' models identical at the end of a run, even if ranks are lost meanwhile.
 
 An ordinary round that fails is skipped, but the final average must give all ranks the same bits. It
 takes one round per fragment, and a round in which a rank is lost may succeed on some ranks only:
@@ -7,7 +7,9 @@ takes one round per fragment, and a round in which a rank is lost may succeed on
 2. A fragment that some member has is not averaged again. One member sends it with weight 1, and all
    others send weight 0.
 3. A rank that has all fragments stays until every member has confirmed the same, because it may
-   have to resend one.
+   have to resend a fragment.
+
+Afterwards, `wait_equal_buffers` copies the tensors that are not averaged from one rank to all.
 """
 
 from __future__ import annotations
@@ -44,8 +46,8 @@ class FinalRounds:
         self._group = group
         self._replica = replica
         self._wait_reconfigured = wait_reconfigured
-        # That number for each member. The list is empty until a membership change, because all
-        # members have the same number until then.
+        # How many elements of the final average each member has. The list is empty until a
+        # membership change, because all members have the same number until then.
         self._offsets: list[int] = []
 
     def set_offsets(self, offsets: Sequence[int]) -> None:
@@ -118,20 +120,18 @@ class FinalRounds:
         raise malformed("a member", "member status", problem)
 
 
-# Makes the tensors that are not averaged equal on all ranks at the end of a run, as DDP does.
-#
-# These are integer, boolean and float64 buffers, buffers that began with infinity or changed their
-# shape, and parameters that no optimizer trains, such as a moving average of the weights.
-
-
 @torch.no_grad()
 def wait_equal_buffers(
     group: RankGroup, model: nn.Module, layout: FlatLayout, has_trained: bool, timeout_s: float
 ) -> list[str]:
-    """Overwrites those tensors with the values of the lowest rank that has trained.
+    """Copies the tensors that are not averaged from the lowest rank that has trained, as DDP does.
 
-    Returns the names of the buffers with which this rank has trained, and which that has changed,
-    except for scalars such as counters. Only what differs is sent. Collective. Raises PeerError.
+    These are integer, boolean and float64 buffers, buffers that began with infinity or changed
+    their shape, and parameters that no optimizer trains, such as a moving average of the weights.
+    Only tensors that differ are sent. Collective. Raises PeerError.
+
+    If this rank has trained, returns the names of its buffers that the copy has changed, except for
+    scalars such as counters.
     """
     tensors = sent_to_joining_ranks(model, layout)
     if not tensors or group.world_size == 1:

@@ -1,7 +1,10 @@
-"""Gives a joining rank the tensors that are not averaged, such as frozen parameters.
+"""Sends frozen parameters to joining ranks, and detects when an optimizer begins to train them.
 
-Before it asks for admission, the rank forms a group of two with any member. Their messages have a
-lower priority than those of the rounds, and the other members keep averaging without knowing of it.
+Frozen parameters are not averaged, so they cost neither extra memory nor traffic in rounds.
+
+A joining rank needs them, and all other tensors that are not averaged. Before it asks for
+admission, it forms a group of two with any member. The transfer has a lower priority than the
+rounds, and the other members keep averaging without knowing of it.
 """
 
 from __future__ import annotations
@@ -39,14 +42,16 @@ from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
 CHANNEL = "frozen weights"
 
 MIN_QUEUEING_S = 0.04
-"""A transfer may always delay other packets on its link by this much, however short rounds are."""
+"""The delay that a transfer may always add to other packets on its link, however short rounds
+are."""
 
 MAX_TRANSFERS = 64
-"""A member ignores requests while it serves this many. Their senders then try another member."""
+"""The maximum number of concurrent transfers from one member. It ignores further requests, whose
+senders then try another member."""
 
 
 class TransferRequest(NamedTuple):
-    """A joining rank's request. In each pair, the member comes first."""
+    """A joining rank's request for the frozen weights. In each pair, the member comes first."""
 
     ranks: tuple[Rank, Rank]
     contacts: tuple[Contact, Contact]
@@ -66,7 +71,7 @@ def decode_request(message: Message, own: Contact) -> TransferRequest:
 
 
 def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: float) -> None:
-    """Overwrites `tensors` with those of a member of the run that this rank is about to join.
+    """Overwrites `tensors` with their values on a member of the run that this rank is joining.
 
     Raises PeerError.
     """
@@ -94,9 +99,9 @@ def wait_frozen_weights(group: RankGroup, tensors: Sequence[Tensor], timeout_s: 
 
 
 def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> int:
-    """Returns a member that answers, because the lighthouse may not have evicted a dead one yet.
+    """Returns a random member that answers.
 
-    Raises PeerError.
+    `contacts` may include dead members that the lighthouse has not evicted yet. Raises PeerError.
     """
     deadline_s = time.perf_counter() + MAX_EVICTION_S
     for contact in contacts.values():
@@ -179,7 +184,7 @@ class FrozenWeightServer(BackgroundComponent):
         round_s = float(self._peer_stats.latest[:, RankStatusField.ROUND_S].min())
         # A round passes the link's queue twice, so the transfer prolongs it by at most a half.
         messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))
-        with contextlib.suppress(LasgdError):  # the joining rank reports it, or tries another one
+        with contextlib.suppress(LasgdError):  # the joining rank retries or reports the error
             timeout_s = self._transfer_timeout_s
             tensors = [self._current(tensor) for tensor in self._tensors]
             if self._reader.needs_training_thread:
@@ -196,13 +201,8 @@ def _connect(messenger: Messenger, request: TransferRequest) -> RankGroup:
     return RankGroup.from_transport(ZmqTransport(peers), request.ranks)
 
 
-# Detects frozen parameters that an optimizer begins to train during a run.
-#
-# Until then they are not averaged, and need neither memory nor traffic.
-
-
 class TrainedParameterMonitor(RuntimeComponent):
-    """Finds parameters that are not averaged although an optimizer trains them."""
+    """Detects frozen parameters that an optimizer begins to train during a run."""
 
     def __init__(
         self,
@@ -212,7 +212,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         lifecycle: RunLifecycle,
         extends: bool,
     ):
-        """Unless the run `extends` its layout by such parameters, they are an error."""
+        """With `extends`, newly trained parameters join the layout. Otherwise they are an error."""
         self._model = model
         self._optimizers = optimizers
         self._replica = replica
@@ -231,7 +231,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._trained: list[str] = []  # the communicator reads it
 
     def step_done(self) -> None:
-        """Looks for frozen parameters that are among an optimizer's and get gradients."""
+        """Looks for frozen parameters that now belong to an optimizer and get gradients."""
         # The communicator could see a parameter unfrozen before the script has loaded its values.
         candidates = {}
         for name, parameter in self._frozen.items():
@@ -262,7 +262,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         return [name for name in names if name in self._frozen]
 
     def _check_added(self, parameters: Sequence[Tensor]) -> None:
-        # A parameter that replaced an averaged one in its module is averaged instead of it.
+        # A parameter that has replaced an averaged parameter in its module is averaged instead.
         covered = {*self._initial, *(id(slot.tensor()) for slot in self._replica.layout.slots)}
         for parameter in parameters:
             if parameter.requires_grad and id(parameter) not in covered:

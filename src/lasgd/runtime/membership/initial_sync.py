@@ -56,12 +56,12 @@ def wait_initial_sync(
 
     A joining rank gets only the tensors that are not averaged.
 
-    If any rank `has_checkpoint`, all call `wait_checkpoint` instead of receiving tensors.
-    `repeat_previous` repeats the collective before this one. If a rank is lost, that may have
-    failed on only some members, which then retry it.
+    If any rank `has_checkpoint`, all ranks call `wait_checkpoint` instead of receiving tensors.
+    `repeat_previous` repeats the collective that precedes this function. If a rank is lost, that
+    collective may have failed on only some members, which then retry it.
 
     Returns each rank's `batch_size`. Raises the same ConfigurationError on all ranks if they
-    disagree, and PeerError if one is missing.
+    disagree, and PeerError if a rank is missing.
     """
     others = _named_not_averaged(model, layout)
     not_averaged = [describe_tensor(name, tensor) for name, tensor in others.items()]
@@ -76,11 +76,12 @@ def wait_initial_sync(
             repeat_previous()
         is_retry = True
         batch_sizes = compare_details(group, group.wait_exchange("settings", details, timeout_s))
-        # Each attempt checks this, because the others may have begun training after a failed one.
+        # Each attempt checks this, because the members may have begun training since the last try.
         if group.is_joining:
             wait_frozen_weights(group, sent_to_joining_ranks(model, layout), timeout_s)
             return batch_sizes
-        # This outlives the attempt, so that the run does not start anew if the owner is lost.
+        # The flag outlives the attempt, so that the run does not start anew if the rank with the
+        # checkpoint is lost.
         has_checkpoint = any(group.wait_gather("start", has_checkpoint, timeout_s, schema=bool))
         if has_checkpoint:
             wait_checkpoint()
@@ -138,7 +139,7 @@ def check_writable(model: nn.Module) -> None:
 
 
 def unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tensor]:
-    """Returns the parameters and persistent buffers that are not `local`, and tied ones once."""
+    """Returns the parameters and persistent buffers that are not `local`, without duplicates."""
     state: dict[Hashable, tuple[str, Tensor]] = {}
     for name, tensor in model.state_dict(keep_vars=True).items():
         if isinstance(tensor, Tensor) and name not in local:

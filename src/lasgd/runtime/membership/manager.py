@@ -2,18 +2,21 @@
 
 Members change only between two rounds. One change goes through these steps on every rank:
 
-1. It becomes due. If a rank is lost, the round fails and its result is ignored. If a rank wants to
-   join or leave, a member sets a flag in the status header, so all see it after the same round.
+1. The change becomes due. If a rank is lost, the round fails and its result is ignored. If a rank
+   wants to join or leave, a member sets a flag in the status header, which all ranks see after the
+   same round.
 2. The ranks connect to the next generation, whose members the lighthouse chooses.
 3. They exchange a `MemberReport`, because they may disagree: a round can succeed on some ranks and
    fail on others, and a rank may be new or have been disconnected.
-4. Each passes the same reports to `plan_transition`, and so chooses the same source: the rank whose
-   model holds the most training.
+4. Each rank passes the same reports to `plan_transition`, and so chooses the same source: the rank
+   whose model holds the most training.
 5. Ranks that have missed rounds receive the source's run state. They take part in the next rounds
    with weight 0, until they have received the mean of every fragment. Those rounds are in fp32.
 
-If another rank is lost meanwhile, the others return to step 2. All of this runs on the communicator
-thread, so training continues. In a static run, step 1 raises PeerError instead.
+If another rank is lost meanwhile, the remaining ranks return to step 2. All of this runs on the
+communicator thread, so training continues. In a static run, step 1 raises PeerError instead.
+
+A rank that leaves on purpose first sends its remaining progress, which `Departure` tracks.
 
 docs/explanation/membership.md describes the behavior that users see.
 """
@@ -50,18 +53,16 @@ from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankRequestFlags
 from lasgd.runtime.membership.final_rounds import FinalRounds, RoundFunction
 
-# Decides when a rank that leaves an elastic run has given all its progress to the other ranks.
-#
-# A dense round sends all that a rank has of one fragment. A sparse round sends one element in seven
-# or fewer, and the rest stays on the rank. So while a rank leaves, the run uses dense rounds if the
-# link allows it (`RoundFormat.codec`). Otherwise the rank keeps sending the largest part of what
-# is left until a deadline.
-
 
 class Departure:
-    """Tracks which elements a rank has sent completely since its last local step.
+    """Decides when a rank that leaves an elastic run has sent all its progress to the other ranks.
 
-    Used by the communicator.
+    The communicator uses it to track the elements that were sent completely since the last step.
+
+    A dense round sends all of the rank's progress in one fragment. A sparse round sends one element
+    in seven or fewer, and the rest stays on the rank. So while a rank leaves, the run uses dense
+    rounds if the link allows it (`RoundFormat.codec`). Otherwise the rank keeps sending the largest
+    remaining elements until a deadline.
     """
 
     def __init__(self, replica: Replica, run_state: SharedRunState):
@@ -101,7 +102,7 @@ class Departure:
     def _has_sent_everything(self, sent: AllReduceInput, mean: AllReduceResult) -> bool:
         """Returns whether a round has left none of this rank's progress in its fragment unsent."""
         if not sent.weight:
-            # Of the ranks that contribute nothing, only a returning one has progress to send later.
+            # Of the ranks that contribute nothing, only a returning rank has progress left.
             return self._replica.health is not Health.RETURNING
         if self._run_state.world_size == 1:  # no other rank could receive the rest
             return True
@@ -149,14 +150,14 @@ EXCHANGE_TIMEOUT_S = 10.0
 class MemberReport(NamedTuple):
     """What each member sends to all others after a membership change.
 
-    Its size must not grow with the number of ranks, as that of the run state does.
+    Unlike the run state, a report must not grow with the number of ranks.
     """
 
     status: MemberSyncState  # what `plan_transition` decides on
     position: Count  # its `FragmentCycle.position`
     final_offset: Count  # the number of elements of the final average that it has
     added: list[str]  # the unfrozen parameters that it averages, as in `FlatLayout.added`
-    lacks_mean: bool  # whether its latest mean may differ from that of the others
+    lacks_mean: bool  # whether its latest mean may differ from the other members' mean
 
 
 class MembershipManager:
@@ -198,7 +199,7 @@ class MembershipManager:
         self._departure = Departure(replica, run_state)
         self._final_rounds = FinalRounds(group, replica, self.wait_reconfigured)
 
-        # This rank reports these after a change. They describe its latest completed round.
+        # This rank reports these values after a change. They describe its latest completed round.
         self._generation = group.rendezvous.generation  # empty on a rank that is new to the run
         self._steps_at_round = 0
         self._samples_in_mean = 0
@@ -217,8 +218,8 @@ class MembershipManager:
     ) -> AllReduceResult | FailedResponse:
         """Runs one round with `run_round`, and handles the loss of a rank in it.
 
-        A static run then raises PeerError. An elastic run returns FailedResponse, or repeats the
-        round if it belongs to the final average.
+        If a rank is lost, a static run raises PeerError. An elastic run returns FailedResponse, or
+        repeats the round if it belongs to the final average.
         """
         if request.exact:
             return self._final_rounds.wait_mean(request.sent, run_round)
@@ -260,7 +261,7 @@ class MembershipManager:
             self._steps_at_round = replica.counters.local_steps
 
     def wait_between_rounds(self) -> None:
-        """Applies a membership change if one is due, which may be this rank's own departure.
+        """Applies any membership change that is due, which may be this rank's own departure.
 
         Raises PeerError if this rank cannot continue.
         """
@@ -408,7 +409,7 @@ class MembershipManager:
         return self._replica.counters.is_leaving and self._run_state.end is None
 
     def _depart(self, obstacle: str) -> None:
-        """Leaves the run. If the others lack some of this rank's progress, `obstacle` says why."""
+        """Leaves the run. If some of this rank's progress is still unsent, `obstacle` says why."""
         self._departure.warn_if_incomplete(obstacle)
         self._run_state.end_now(EndReason.DEPARTED)
         self._group.leave()
@@ -459,7 +460,7 @@ def decode_reports(payloads: Sequence[bytes], members: Sequence[int]) -> list[Me
     reports = decode_all(payloads, members, "member status", schema=MemberReport)
     for rank, report in zip(members, reports, strict=True):
         sender = f"rank {rank}"
-        require(report.status.rank == rank, sender, "member status", "it is that of another rank")
+        require(report.status.rank == rank, sender, "member status", "it describes another rank")
     return reports
 
 

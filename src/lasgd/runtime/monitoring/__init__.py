@@ -8,6 +8,5 @@ What ranks report to each other travels in the status header of each round (core
 The checks are independent of each other:
 
     watchdogs        a rank takes no local steps, or torchrun was killed
-    round_warnings   the link is too slow, or a round is held up
-    unlike_data      a rank's data is unlike that of the others
+    round_warnings   the link is too slow, a round is held up, or the ranks have unlike data
 """

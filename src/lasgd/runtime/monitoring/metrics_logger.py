@@ -26,7 +26,7 @@ LOG_INTERVAL_S = 1.0
 """The seconds between two log entries."""
 
 MAX_QUEUED = 100_000
-"""The maximum number of queued `log` calls while a sink is slow. Beyond that, the oldest are
+"""The maximum number of queued `log` calls while a sink is slow. Beyond that, the oldest calls are
 dropped."""
 
 CLOSE_TIMEOUT_S = 30.0
@@ -51,7 +51,7 @@ class LogEntry:
 class MetricsSink(Protocol):
     """A destination for logged metrics.
 
-    It is called on the logger's thread, and its errors only cause a warning.
+    The logger's thread calls the sink, whose errors only cause a warning.
     """
 
     def add(self, entry: LogEntry) -> None:

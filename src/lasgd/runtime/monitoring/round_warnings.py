@@ -1,36 +1,43 @@
-"""Warns if the link is too slow for the run, or if a round was held up for much of it."""
+"""Warns if the link is too slow for the run, a round was held up, or the ranks have unlike data.
+
+The link is judged by an estimate of what averaging gains over the fastest rank alone. Sparse rounds
+send a small part of each update. What that costs depends on the *transfers* T: how often the link
+could carry the uncompressed model during the whole run. Ranks whose combined speed is N times the
+speed of the fastest rank learn about
+
+    speedup = N / (1 + x + x^2)       x = TRANSFERS_SCALE / T
+
+times as fast as that rank alone. The estimate only leads to advice, and never changes the training
+(docs/design/0056-thin-links.md).
+"""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 import numpy as np
+from torch import Tensor
 
+from lasgd.core.agreement.round_plan import RoundFormat
 from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.model.replica import Replica
 from lasgd.core.status.header import combined_speed
-
-# Estimates what averaging gains over the fastest rank alone.
-#
-# Sparse rounds send a small part of each update. What that costs depends on the *transfers* T: how
-# often the link could carry the uncompressed model during the whole run. Ranks whose combined speed
-# is N times that of the fastest learn about
-#
-#     speedup = N / (1 + x + x^2)       x = TRANSFERS_SCALE / T
-#
-# times as fast as that rank alone. The estimate only leads to advice, and never changes the
-# training (docs/design/0056-thin-links.md).
-
+from lasgd.core.status.health import PersistenceTest
+from lasgd.core.tensors.fragment_views import FragmentViews
 
 TRANSFERS_SCALE = 0.3
-"""It was fitted to the losses of a small transformer on four ranks.
-docs/results/users.md has the measured speedups of six other tasks."""
+"""The constant in the formula of `expected_speedup`, fitted to the losses of a small transformer on
+four ranks. docs/results/users.md has the measured speedups of six other tasks."""
 
 
 def expected_speedup(ranks: float, transfers: float) -> float:
-    """Returns how many times as fast as their fastest one `ranks` learn with `transfers`.
+    """Estimates how many times as fast all ranks together learn as the fastest rank alone.
 
-    `ranks` is their combined speed in units of the fastest. The estimate assumes that synchronous
-    training on a free link would be `ranks` times as fast, which fails for very large batches.
+    `ranks` is their combined speed in units of the fastest rank's speed. `transfers` is how often
+    the link could carry the uncompressed model during the run. The estimate assumes that
+    synchronous training without communication costs would be `ranks` times as fast, which fails for
+    very large batches.
 
     >>> round(expected_speedup(4, 2.0), 1), round(expected_speedup(4, 0.1), 1)
     (3.4, 0.3)
@@ -47,16 +54,17 @@ MIN_TRANSFER_S to travel."""
 CONFIRMING_ROUNDS = 128
 CONFIRMING_PROGRESS = 0.1
 """Jitter can look like a slow link until the sparsity has changed. So the link must look too slow
-for this many rounds in a row, or for this fraction of the budget, or at the end of the run."""
+for CONFIRMING_ROUNDS in a row, or for the fraction CONFIRMING_PROGRESS of the budget, or at the end
+of the run."""
 
 MIN_HELD_S = 10.0
 MIN_HELD_PROGRESS = 0.1
-"""A round was held up for too long if it has taken this many seconds, in which the ranks have used
-this fraction of the budget."""
+"""A round was held up for too long if it has taken MIN_HELD_S, and the ranks have meanwhile used
+the fraction MIN_HELD_PROGRESS of the budget."""
 
 
 class RoundWarnings:
-    """Logs each warning once. Runs on the communicator thread."""
+    """Warns once of a slow link and once of a held-up round. Runs on the communicator thread."""
 
     def __init__(self, rank: int, run_state: SharedRunState):
         self._rank = rank
@@ -67,7 +75,7 @@ class RoundWarnings:
         self._last_sufficient = (0, 0.0)
 
     def check_delay(self, duration_s: float, own_samples: int) -> None:
-        """Checks a round of `duration_s`, during which this rank has trained on `own_samples`."""
+        """Warns if a round took too long. This rank has trained on `own_samples` during it."""
         if self._has_reported_delay or duration_s < MIN_HELD_S or not own_samples:
             return
         state = self._run_state
@@ -82,7 +90,7 @@ class RoundWarnings:
             )
 
     def check_link(self, table: np.ndarray) -> None:
-        """Checks the run state after a round, whose status is `table`."""
+        """Warns if the link is too slow. `table` is the status table of the latest round."""
         if self._has_reported_link:
             return
         state = self._run_state
@@ -117,3 +125,42 @@ class RoundWarnings:
         if expected_speedup(combined_speed(table), transfers) >= MIN_SPEEDUP:
             return None
         return transfers
+
+
+# Unlike data
+
+TESTED_ELEMENTS = 512
+"""The number of parameter elements that the test uses. They are the model's last elements, because
+the output layer differs most between ranks."""
+TEST_INTERVAL_STEPS = 8
+
+
+class UnlikeDataWarning:
+    """Tests whether the corrections keep their direction. Runs on the communicator thread."""
+
+    def __init__(self, replica: Replica, round_format: RoundFormat, warn: Callable[[str], None]):
+        self._replica = replica
+        self._format = round_format
+        self._warn = warn
+        self._test = PersistenceTest()
+        self._next_step = 0
+
+    def add(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
+        """Implements `ReplicaHooks.on_mean`."""
+        steps = self._replica.counters.local_steps
+        end = views.parameter_end
+        with_parameters = [each for each in self._replica.fragments if each.size > each.buffer_size]
+        is_last = views.fragment is with_parameters[-1]
+        # What a sparse round leaves out would look like a correction that keeps its direction.
+        is_dense = not self._format.is_sparse
+        if not (is_last and is_dense and steps >= self._next_step):
+            return
+        self._next_step = steps + TEST_INTERVAL_STEPS
+        correction = get_mean()[:end][-TESTED_ELEMENTS:] - views.sent_parameters[-TESTED_ELEMENTS:]
+        # Unfreezing parameters may change the length.
+        if len(correction) == TESTED_ELEMENTS and self._test.add(correction.sign().cpu().numpy()):
+            self._next_step = float("inf")
+            self._warn(
+                "this rank's data seems unlike that of the others, because its corrections keep "
+                'their direction. Shuffle the data across the ranks, or pass weighting="shard"'
+            )

@@ -4,9 +4,9 @@ They are derived from the status header that every round already all-reduces, so
 communication.
 
 To add a statistic, give `TrainingStats` or `RankStats` a field. It then appears in progress.jsonl,
-and in the trackers if it is a number. Compute it in `stats` or in `_rank_stats`, unless only its
-own rank knows it. In that case, count it in `RankCounters` and add it to `SHARED_STATISTICS`, both
-in core/status/rank_counters.py.
+and in the trackers if it is a number. Compute it in `stats` or in `_rank_stats`, unless other ranks
+cannot derive its value. In that case, count it in `RankCounters` and add it to `SHARED_STATISTICS`,
+both in core/status/rank_counters.py.
 """
 
 from __future__ import annotations
@@ -59,15 +59,15 @@ class RankStats:
     """The mean of the `loss` values that this rank recently passed to `averaging.log`."""
 
     route: str | None = None
-    """How the calling rank reaches this one: "direct", "relay" or "none". It is None for itself,
-    and with Gloo."""
+    """How the calling rank reaches this rank: "direct", "relay" or "none". It is None for the
+    calling rank itself, and with Gloo."""
 
     bytes_per_s: float | None = None
-    """The recent rate from the calling rank to this one while there was data to send. Peers share
-    one uplink."""
+    """The recent throughput from the calling rank to this rank while there was data to send. Peers
+    share one uplink."""
 
     round_trip_s: float | None = None
-    """The recent round-trip time between the calling rank and this one, including queueing."""
+    """The recent round-trip time between the calling rank and this rank, including queueing."""
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class TrainingStats:
     """The rank on which these statistics were collected."""
     ranks: Sequence[RankStats]
     """The statistics of each rank, in rank order: current for this rank, as of the latest round for
-    the others."""
+    the other ranks."""
     lost: Sequence[int] = ()
     """The former members of an elastic run that have failed, are unreachable or have left."""
 
@@ -133,7 +133,7 @@ def _numeric_fields(record: TrainingStats | RankStats, prefix: str) -> dict[str,
 
 
 class StatusHeaders(NamedTuple):
-    """Two status tables, which have one row for each of the `members`."""
+    """The latest status table and an earlier table. Each has one row per member."""
 
     members: Sequence[int]
     earlier: np.ndarray  # from one to two windows ago
@@ -141,7 +141,7 @@ class StatusHeaders(NamedTuple):
 
 
 class RankStatusHistory:
-    """Stores the status of all ranks from the latest round and an earlier one, to compute speeds.
+    """Stores all ranks' status from the latest round and from an earlier round, to compute speeds.
 
     The communicator updates it after each round. Any thread may read it, because `headers` is
     replaced in one assignment and its tables are never modified.
@@ -283,7 +283,7 @@ def _state(row: Sequence[float], is_stalled: bool) -> State:
 def _speed(
     earlier: Sequence[float], latest: Sequence[float], column: RankStatusField
 ) -> float | None:
-    """Returns the rate of a count between two status rows of a rank, or None while it is 0."""
+    """Returns the rate of a counter between two status rows of a rank, or None if it is still 0."""
     if not latest[column]:
         return None
     seconds = latest[RankStatusField.ELAPSED_S] - earlier[RankStatusField.ELAPSED_S]

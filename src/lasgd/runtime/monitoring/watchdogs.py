@@ -1,4 +1,4 @@
-"""Detects ranks that take no local steps, as with hung I/O, and a torchrun that was killed."""
+"""Detects stalled ranks, as with hung I/O, and ranks whose torchrun process was killed."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _LIBRARY_PREFIXES = (
 class StallDetector:
     """Reports ranks that have stopped taking local steps.
 
-    The communicator updates it; any thread may read it.
+    The communicator updates the detector, and any thread may read it.
     """
 
     def __init__(self, rank: int, warn: Callable[[str], None]):
@@ -86,14 +86,14 @@ class StallDetector:
             self._warn(message)
 
 
-# Detects that torchrun was killed with SIGKILL, which leaves its ranks running as orphans.
-
-
 class ParentWatchdog(RuntimeComponent):
-    """Stops the run if the torchrun process that launched this rank has died."""
+    """Stops the run if the torchrun process that launched this rank has died.
+
+    If torchrun is killed with SIGKILL, its ranks would otherwise keep running as orphans.
+    """
 
     def __init__(self, counters: RankCounters, rank: int, leave: Callable[[], None] | None = None):
-        """In an elastic run, the rank calls `leave` instead, so that other machines continue."""
+        """An elastic run passes `leave`, which is called instead of stopping all ranks."""
         self._counters = counters
         self._rank = rank
         self._leave = leave

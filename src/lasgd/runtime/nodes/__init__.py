@@ -13,4 +13,10 @@ roles when `attach` is called, and all other code uses the interface in role.py:
 
 Each role has a `LoopSync`, which makes the ranks of a node act at the same optimizer step. See
 docs/design/0029-elastic-nodes.md.
+
+    role             `Role` and `LoopSync`, with the behavior of a rank that is alone
+    role_selection   `NodeLeader`, `NodeFollower` and `wait_role`
+    step_sync        the status exchange between the ranks of a node
+    local_group      the connection between the ranks of a node
+    weight_copies    copies weights between a node's leader and its followers
 """

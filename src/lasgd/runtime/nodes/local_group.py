@@ -25,13 +25,14 @@ machine."""
 LENGTH_BYTES = 8
 """The size of the length field that precedes a payload."""
 MAX_MESSAGE_BYTES = 2**16
-"""Larger payloads are rare, so they take a second all-gather instead of slowing all others."""
+"""The maximum size of the first all-gather of an exchange. Larger payloads are rare, so they take a
+second all-gather instead of slowing down every exchange."""
 
 
 class MultiGpuNode:
     """The ranks of one machine that train synchronously.
 
-    All of them call its `wait_...` methods in the same order.
+    All ranks of the node must call the `wait_...` methods in the same order.
     """
 
     def __init__(
@@ -84,8 +85,8 @@ class MultiGpuNode:
         """Returns the JSON-serializable `value` of every rank of the node.
 
         The default timeout allows for a leader that waits for other machines, with timeouts of its
-        own. Raises PeerError at once if a rank has exited, and ConfigurationError if one has
-        another `topic`.
+        own. Raises PeerError at once if a rank has exited, and ConfigurationError if a rank passes
+        a different `topic`.
         """
         payloads = self.wait_gathered_bytes(json.dumps([topic, value]).encode(), timeout_s)
         topics, values = zip(*map(json.loads, payloads), strict=True)
@@ -100,7 +101,7 @@ class MultiGpuNode:
     def wait_gathered_bytes(self, payload: bytes, timeout_s: float = MAX_TIMEOUT_S) -> list[bytes]:
         """Returns the `payload` of every rank.
 
-        It takes one all-gather, unless a payload is larger than the earlier ones.
+        The exchange takes one all-gather, or two if a payload is larger than the earlier payloads.
         """
         message = len(payload).to_bytes(LENGTH_BYTES) + payload
         size = self._message_bytes
@@ -125,9 +126,9 @@ class MultiGpuNode:
 
 
 def _wait_nodes(world: Peers, process_group: dist.ProcessGroup, timeout_s: float) -> Nodes:
-    """Returns the ranks of every node, given that of this rank. Collective over all ranks.
+    """Returns the ranks of every node, given this node's `process_group`. Collective over `world`.
 
-    The ranks are exchanged as integers as authenticated messages. The default process group
+    The ranks are exchanged as integers in authenticated messages. The default process group
     is not authenticated, and using it could start NCCL between hosts.
     """
     own_ranks = dist.get_process_group_ranks(process_group)

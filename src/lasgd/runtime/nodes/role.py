@@ -1,4 +1,7 @@
-"""The interface of a rank's role, and the usual role, in which a rank averages its own model."""
+"""The base classes that hide whether a rank is alone or belongs to a multi-GPU node.
+
+`Role` and `LoopSync` implement the usual case: a *lone* rank, which averages its own model.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +20,13 @@ from lasgd.runtime.data.shared_samples import BatchSplit
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 
-# Decides at which step the results of averaging take effect in the training loop.
-
 
 class LoopSync(RuntimeComponent):
-    """The synchronization of a lone rank, on which everything takes effect at once.
+    """Decides at which step the results of averaging take effect in the training loop.
 
-    The subclasses in step_sync.py defer it until the ranks of a node have exchanged their status.
-    There, every `wait_...` method is collective over the node.
+    On a lone rank, results take effect at once. The subclasses in step_sync.py defer them until the
+    ranks of a node have exchanged their status. In those subclasses, every `wait_...` method is
+    collective over the node.
     """
 
     def __init__(self, context: RankContext, reset_optimizers: Callable[[], None]):
@@ -34,7 +36,7 @@ class LoopSync(RuntimeComponent):
         self._reset_optimizers = reset_optimizers
 
     def local_scaling(self) -> LocalScaling:
-        """Returns what the hyperparameters of this rank's next local step depend on."""
+        """Returns the values that determine the hyperparameters of this rank's next local step."""
         return self._context.run_state.local_scaling(self._context.counters)
 
     def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
@@ -42,10 +44,10 @@ class LoopSync(RuntimeComponent):
         return True
 
     def record_applied(self, fragment: ModelFragment) -> None:
-        """Learns that a correction has changed this fragment of the model."""
+        """Called when a correction has changed `fragment` of the model."""
 
     def record_recovery(self) -> None:
-        """Learns that the model has been reset to the mean of the other ranks."""
+        """Called when the model has been reset to the mean of the other ranks."""
         self._reset_optimizers()
 
     def request_leave(self) -> None:
@@ -76,7 +78,7 @@ class LoopSync(RuntimeComponent):
 class Role:
     """Everything that depends on whether a rank is alone or belongs to a multi-GPU node.
 
-    The defaults are those of a lone rank. On a node, the `wait_...` methods are collective.
+    The base class implements a lone rank. On a node, the `wait_...` methods are collective.
     """
 
     is_member = True
@@ -104,11 +106,11 @@ class Role:
         """Raises ConfigurationError if this role does not support these arguments of `attach`."""
 
     def wait_batch_size(self, batch_size: int) -> int:
-        """Returns the samples per step of the member, given those of this rank."""
+        """Returns the batch size of the whole node, or `batch_size` on a lone rank."""
         return batch_size
 
     def wait_group(self, config: AveragingConfig, connect: Callable[[], RankGroup]) -> RankGroup:
-        """Returns the group of the members. `connect` returns that of a lone rank."""
+        """Returns the group of the run's members. A lone rank gets it by calling `connect`."""
         return connect()
 
     def wait_members(self, group: RankGroup) -> None:
@@ -132,12 +134,12 @@ class Role:
         return group.rank
 
     def data_shard(self, group: RankGroup, members: Sequence[int]) -> tuple[int, int]:
-        """Returns the index of this process among all processes, and their number."""
+        """Returns the index of this process among all processes, and the number of processes."""
         index = members.index(group.rank) if group.rank in members else 0
         return index, len(members)
 
     def trained_tensor(self, averaged: Tensor) -> Tensor:
-        """Returns the tensor of `module` for which a tensor of `averaged` stands."""
+        """Returns the tensor of `module` that corresponds to a tensor of the averaged module."""
         return averaged
 
     def close(self, reason: str | None = None) -> None:

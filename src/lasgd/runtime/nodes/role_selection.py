@@ -1,4 +1,7 @@
-"""Chooses the role of a rank from the way in which its model is wrapped or sharded."""
+"""The leader and follower roles on a multi-GPU node, and the choice of a rank's role.
+
+`wait_role` chooses the role from the way in which the model is wrapped or sharded.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,9 @@ from lasgd.runtime.nodes.role import LoopSync, Role
 from lasgd.runtime.nodes.step_sync import FollowerSync, NodeSync
 from lasgd.runtime.nodes.weight_copies import NodeWeights
 
-# The roles of the ranks of a multi-GPU node.
-
 
 class NodeRank(Role):
-    """What all ranks of a node have in common. It takes ownership of `node`."""
+    """The base class of a node's leader and followers. It takes ownership of `node`."""
 
     is_alone = False
 
@@ -49,7 +50,7 @@ class NodeRank(Role):
         self._is_elastic = bool(config.lighthouse)
 
     def check(self, algorithm: Algorithm, has_group: bool) -> None:
-        """Raises ConfigurationError for a baseline algorithm, or for a group that it cannot use."""
+        """Raises ConfigurationError for a baseline algorithm, or for an unusable `group`."""
         if not algorithm.supports_fragments:
             raise ConfigurationError(
                 f"{algorithm.name} averages whole replicas; only lasgd averages nodes of several "
@@ -78,11 +79,11 @@ class NodeRank(Role):
         self.weights.wait_collected()
 
     def rank_in(self, group: RankGroup) -> int:
-        """Returns the rank of this process. The node is a member under that of its leader."""
+        """Returns the rank of this process. The run identifies a node by its leader's rank."""
         return self.node.rank
 
     def data_shard(self, group: RankGroup, members: Sequence[int]) -> tuple[int, int]:
-        """Returns the index of this process among all processes, and their number."""
+        """Returns the index of this process among all processes, and the number of processes."""
         if not self._is_elastic:
             return self.node.rank, sum(map(len, self.node.nodes))
         # The sizes of other machines are unknown in an elastic run, and assumed to be equal.
@@ -91,7 +92,7 @@ class NodeRank(Role):
         return index * size + self.node.local_rank, count * size
 
     def trained_tensor(self, averaged: Tensor) -> Tensor:
-        """Returns the tensor of `module` for which a tensor of the leader's copy stands."""
+        """Returns the tensor of `module` that corresponds to a tensor of the leader's copy."""
         return self.weights.originals.get(id(averaged), averaged)
 
     def close(self, reason: str | None = None) -> None:
@@ -224,7 +225,7 @@ def _is_node(wrapping: _Wrapping, config: AveragingConfig) -> bool:
 def _mesh_of(model: nn.Module) -> Any:
     """Returns the device mesh of a sharded model, or None.
 
-    Raises ConfigurationError unless it is a single 1-D mesh.
+    Raises ConfigurationError unless all parameters share a single 1-D mesh.
     """
     meshes = {}
     for parameter in model.parameters():

@@ -1,6 +1,6 @@
 """Makes the ranks of a multi-GPU node act on averaging results at the same optimizer step.
 
-These ranks train synchronously, so one that left the loop early would block the others, and under
+These ranks train synchronously, so a rank that left the loop early would block the rest, and under
 DDP their weights and hyperparameters must stay equal. They therefore exchange their status at step
 boundaries:
 
@@ -31,7 +31,7 @@ from lasgd.runtime.nodes.role import LoopSync
 from lasgd.runtime.nodes.weight_copies import NodeWeights
 
 SYNC_PERIOD_S = 0.05
-"""The ranks exchange their status about this often, so that an all-gather costs little time."""
+"""The target time between two status exchanges, which keeps the cost of their all-gathers low."""
 MAX_SYNC_INTERVAL = 4
 """The maximum number of steps between two status exchanges."""
 
@@ -39,8 +39,8 @@ REQUESTS = RankRequestFlags.END | RankRequestFlags.FINISH | RankRequestFlags.REC
 """The requests that any rank makes for the whole node."""
 
 LAST_ROUNDS = 3
-"""In so many rounds before the expected end, the leader's copy of a sharded model is kept entirely
-up to date."""
+"""The number of rounds before the expected end of the run during which the leader's copy of a
+sharded model is kept entirely up to date."""
 
 
 class NodeSync(LoopSync):
@@ -180,7 +180,7 @@ class NodeSync(LoopSync):
         self.wait_synchronized()
 
     def _wait_exchanged(self, timeout_s: float) -> int:
-        """Applies corrections and exchanges the status. Returns the steps until the next time."""
+        """Applies corrections and exchanges the status. Returns the steps until the next call."""
         counters = self._replica.counters
         if not counters.has_left:
             self._merge(self._wait_current_tensors(timeout_s))
@@ -234,7 +234,7 @@ class NodeSync(LoopSync):
             self._writes.detector.accept()
 
     def _wait_current_tensors(self, timeout_s: float) -> Container[str] | None:
-        """Returns the averaged tensors that hold the latest local step, or None if all do."""
+        """Returns the averaged tensors that include the latest local step, or None for all."""
         if not self._weights.is_sharded:
             return None
         # A write must not reach a round until all members have given up outer momentum.

@@ -16,8 +16,8 @@ BUFFER_BYTES = 25 * 2**20
 """The bucket size of coalesced broadcasts."""
 
 Place = tuple[Mapping[str, Any], str]
-"""The dict of a module that holds a tensor, and its key. Modules may reassign their buffers, so a
-reference to the tensor itself could become stale."""
+"""The location of a tensor: a module's dict of parameters or buffers, and the tensor's key in it.
+Modules may reassign their buffers, so a reference to the tensor itself could become stale."""
 
 
 class NodeWeights:
@@ -35,7 +35,8 @@ class NodeWeights:
             self.whole = _host_copy(module, {})
         self._whole_places = self._find(self.whole)
         self.originals = {id(self._whole(name)): tensor for name, tensor in self.tensors().items()}
-        """The model's tensor for the id of each tensor of `whole`."""
+        """Maps the id of each tensor of `whole` to the corresponding tensor of the trained
+        model."""
         self.wait_collected()
 
     def _find(self, module: nn.Module) -> dict[str, Place]:
@@ -70,7 +71,7 @@ class NodeWeights:
 
     @torch.no_grad()
     def shard_sums(self) -> list[float]:
-        """Returns the sum of each trained shard, or nothing without fully_shard. Synchronizes."""
+        """Returns each trained shard's sum, or [] without fully_shard. Synchronizes the GPU."""
         if not self.is_sharded:
             return []
         shards = [local_tensor(each) for each in self.tensors().values() if each.requires_grad]
@@ -93,7 +94,7 @@ class NodeWeights:
     ) -> None:
         """Overwrites `targets` on all ranks with the leader's `values`. Collective.
 
-        Those that are missing from `values` come from `whole`.
+        Tensors that are missing from `values` are taken from `whole`.
         """
         values = values or {}
         replicated = []
@@ -129,7 +130,8 @@ def _persistent_keys(module: nn.Module, tensors: Mapping[str, Any]) -> list[str]
 def _host_copy(module: nn.Module, copies: dict[int, Any]) -> nn.Module:
     """Returns a tree of plain modules like `module`, with unsharded, uninitialized CPU tensors.
 
-    `copies` has the copies so far by the ids of their originals, so that tied weights stay tied.
+    `copies` maps the id of each tensor that was already copied to its copy, so that tied weights
+    stay tied.
     """
     result = nn.Module()
     for key in _persistent_keys(module, module._parameters):
@@ -150,5 +152,5 @@ def _host_copy(module: nn.Module, copies: dict[int, Any]) -> nn.Module:
 
 
 def _empty_on_host(tensor: Tensor) -> Tensor:
-    # The shape of a DTensor is that of the whole tensor. `empty_like` would return a DTensor.
+    # The shape of a DTensor is the shape of the whole tensor. `empty_like` would return a DTensor.
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")

@@ -1,4 +1,4 @@
-"""Corrects a rank's gradients for its drift from the other ranks, if they are weighted by shard.
+"""Corrects a rank's gradients for its drift from the other ranks, with `weighting="shard"`.
 
 On different data, a rank's gradient stays large while the mean gradient shrinks. Every pause of one
 rank then moves the mean, and Adam, which divides by the rank's gradient, stalls. A control variate
@@ -10,9 +10,9 @@ h cancels the persistent difference:
 
 m is the mean, s the weights that were sent, and T the number of local steps per cycle.
 
-The h of all ranks must sum to zero, or they act as a constant gradient on the mean. The m - s do,
-so it suffices that all ranks start from zero in the same round: the first in which all are ready,
-and again after a membership change.
+The h of all ranks must sum to zero, or they act as a constant gradient on the mean. The differences
+m - s sum to zero, so it suffices that all ranks start from h = 0 in the same round: the first round
+in which all ranks are ready, and again after a membership change.
 
 Source: X. Liang et al., "Variance Reduced Local SGD with Lower Communication Complexity" (2019),
 arXiv 1912.12844. Differences: rms(g) / lr converts Adam's steps to gradients, and the decay forgets
@@ -42,28 +42,31 @@ from lasgd.runtime.optimizer.step_hooks import wrap_closure
 GAIN = 0.25
 DECAY = 0.99
 MIN_CYCLE_STEPS = 2.5
-"""The lower bound of T."""
+"""The lower bound of T, the number of local steps per cycle."""
 LR_DECAY = 0.9
-"""The drift stems from earlier steps, so the learning rate by which it is divided falls by at most
-this per step."""
+"""The drift stems from earlier steps, so the learning rate by which it is divided decays by at most
+this factor per step."""
 
 
 class DriftCorrection(RuntimeComponent):
     """Corrects the gradients of SGD and Adam-like optimizers.
 
-    h takes as much memory as their parameters. Only the communicator writes h.
-    The training thread reads it without a lock, as old and new elements are both valid. On MPS,
-    h is on the host, and is copied in every step.
+    The control variate h takes as much memory as the optimizers' parameters. Only the communicator
+    writes h. The training thread reads it without a lock, as old and new elements are both valid.
+    On MPS, h is on the host, and is copied in every step.
     """
 
     def __init__(
         self, optimizers: Sequence[Optimizer], replica: Replica, weighting: ShardWeighting
     ):
-        """Create it after the HyperparameterOverride, so that it sees the local learning rates."""
+        """Registers the optimizer hooks.
+
+        Create the HyperparameterOverride first, so that these hooks see the local learning rates.
+        """
         self._replica = replica
         self._weighting = weighting
         self._states: dict[Tensor, tuple[Tensor, float]] = {}  # h and lr of each parameter
-        self._first_step: int | None = None  # the one that allocates h
+        self._first_step: int | None = None  # the step that allocates h
         hook: Any = torch.compiler.disable(self._before_step)
         self._handles = [optimizer.register_step_pre_hook(hook) for optimizer in optimizers]
 
@@ -74,7 +77,7 @@ class DriftCorrection(RuntimeComponent):
         self._states = {}
 
     def set_members(self, members: Sequence[int]) -> None:
-        """Resets h, because that of a lost rank is missing from the sum."""
+        """Resets the control variates, which no longer sum to zero once a rank is lost."""
         with self._replica.fences.side_stream():
             # The list is a copy, because the training thread may add entries meanwhile.
             for variate, _ in list(self._states.values()):

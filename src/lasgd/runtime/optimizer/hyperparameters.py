@@ -1,4 +1,4 @@
-"""Substitutes local hyperparameters for the user's during each optimizer step.
+"""Replaces the user's hyperparameters with local values during each optimizer step.
 
 core/update_rule/outer_momentum.py computes the values. See
 docs/design/0016-hyperparameter-overrides.md.
@@ -44,13 +44,14 @@ MAX_BYPASSED_STEPS = 50
 legitimately."""
 
 RECENT_GRADIENTS = 7
-"""How often a parameter gets a gradient is estimated from this many intervals between its
-gradients."""
+"""The number of recent intervals between a parameter's gradients from which the probability of a
+gradient is estimated."""
 
 MIN_TABLE_ROWS = 256
 MAX_TOUCHED_SHARE = 0.25
-"""A matrix is a table with rare rows if it has this many rows, and its first gradient touches at
-most this share."""
+"""A matrix counts as a table with rarely updated rows, such as an embedding, if it has at least
+MIN_TABLE_ROWS rows and its first gradient touches at most the fraction MAX_TOUCHED_SHARE of
+them."""
 
 TEMPORARY = "lasgd_temporary"
 """The key that marks a parameter group which exists only during a step."""
@@ -64,11 +65,12 @@ class HyperparameterOverride(RuntimeComponent):
     """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
 
     Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`. An
-    optimizer without a rule (core/update_rule/outer_momentum.py) steps with those values too.
+    optimizer without a rule (core/update_rule/outer_momentum.py) also steps with the user's values.
 
     Some parameters need other values than their group: those that are not averaged, that do not
     always have a gradient, or whose rows rarely do. They form groups of their own during the step,
-    but only if the optimizer is one of `torch.optim`. Others may keep state in their groups.
+    but only if the optimizer is one of `torch.optim`. Other optimizers may keep state in their
+    groups.
     """
 
     def __init__(
@@ -81,11 +83,11 @@ class HyperparameterOverride(RuntimeComponent):
         local: Iterable[Tensor] = (),
         low_precision: Sequence[bool] = (),
     ):
-        """`scaling` is called before every step.
+        """Registers the optimizer hooks. `scaling` is called before every step.
 
-        With `limits_momentum`, a group's outer momentum may be lower. `local` parameters keep the
-        user's values. `low_precision` says for each group of the `optimizers` whether the run
-        treats it as having 16 bits.
+        With `limits_momentum`, a group's outer momentum may be lower than `outer_momentum`. `local`
+        parameters keep the user's values. `low_precision` says for each group of the `optimizers`
+        whether the run treats it as having 16 bits.
         """
         self._scaling = scaling
         self._outer_momentum = outer_momentum
@@ -97,10 +99,10 @@ class HyperparameterOverride(RuntimeComponent):
 
         # The outer momentum of each group, and the number of its parameters that are in `_momenta`.
         self._group_momenta: dict[tuple[Optimizer, int], tuple[float, int]] = {}
-        # The same for each parameter, under both its id and its memory.
+        # The outer momentum of each parameter, under both its id and its memory key.
         self._momenta: dict[Hashable, float] = {}
 
-        # The exceptional parameters, by id. Those with a scale of None keep the user's values.
+        # The exceptional parameters, by id. A scale of None keeps the user's values.
         self._lr_scales: dict[int, float | None] = dict.fromkeys(map(id, local))
         self._tables: set[int] = set()
         # The recent numbers of steps between a parameter's gradients. The last is still growing.
@@ -154,7 +156,8 @@ class HyperparameterOverride(RuntimeComponent):
     def extra_gain(self) -> float:
         """Returns the factor by which local steps are shorter in sparse rounds. Thread-safe.
 
-        Those rounds must multiply their gain by it. It concerns the parameters with outer momentum.
+        Sparse rounds must multiply their gain by this factor. It applies only to the parameters
+        with outer momentum.
         """
         scaling = self._scaling()
         if not self._shortens_steps(scaling):
@@ -192,7 +195,7 @@ class HyperparameterOverride(RuntimeComponent):
         self._handles = []
 
     def count_manual_step(self) -> None:
-        """Raises ConfigurationError if steps keep bypassing the hooks.
+        """Counts a step that ran no hooks. Raises ConfigurationError after too many in a row.
 
         Such steps use the user's full momentum, which would compound with the outer momentum.
         """
@@ -223,7 +226,7 @@ class HyperparameterOverride(RuntimeComponent):
             # Lightning runs the user's whole training step in the closure.
             self._restore(optimizer)
             loss = closure()
-            if self._handles:  # otherwise the closure has closed this, and no hook would restore
+            if self._handles:  # if the closure has called `close`, no hook would restore the values
                 self._override(optimizer)
             return loss
 
@@ -369,9 +372,9 @@ def is_from_torch(optimizer: Optimizer) -> bool:
 
 
 def _has_rare_rows(gradient: Tensor | None) -> bool:
-    """Returns whether a gradient is that of a large table, and is zero in most of its rows.
+    """Returns whether a gradient belongs to a large table, and is zero in most of its rows.
 
-    Synchronizes.
+    Synchronizes the GPU.
     """
     if type(gradient) is not Tensor or gradient.dim() != 2 or len(gradient) < MIN_TABLE_ROWS:
         return False

@@ -19,11 +19,12 @@ from lasgd.runtime.optimizer.step_hooks import (
 )
 
 OFFSET_STEPS = 32
-"""The size of the offset, relative to the largest element of the previous update."""
+"""The size of the offset that the probe adds, relative to the largest element of the previous
+update."""
 OFFSET_EPSILONS = 8
 """The offset also includes this many rounding errors of each weight, or it could round to zero."""
 MIN_ELEMENTS = 16
-"""Smaller parameters are probed only if there is no other, as the result is a median."""
+"""The preferred minimum size of the probed parameter, because the result is a median."""
 MIN_REMAINING = 0.25
 """An optimizer overwrites a parameter if less than this fraction of the offset remains after its
 step."""
@@ -57,7 +58,7 @@ class OverwriteProbe(RuntimeComponent):
     def _before_step(self, *_: Any) -> None:
         if self._parameter is None:
             return
-        if self._before is not None:  # hooks run twice if a step calls its parent's
+        if self._before is not None:  # hooks run twice if `step` calls `super().step`
             return
         values = self._parameter.data
         self._before = values.clone()

@@ -37,12 +37,12 @@ class OptimizerHooks:
 
     A local step begins with its first optimizer step. It ends when every optimizer has stepped, or
     with the iteration. Iterations are marked by `iterate` or `boundary`, and only the first local
-    step of each counts a batch. Without marks, an optimizer that steps again begins the next
-    iteration. A step that raises runs no post hook, and the local step continues with the next
+    step of each iteration counts a batch. Without marks, an optimizer that steps again begins the
+    next iteration. A step that raises runs no post hook, and the local step continues with the next
     attempt.
 
     `skipped` is the number of not yet reported local steps that count no batch, because they
-    repeated one, or because a GradScaler made all (fused) optimizers skip their step.
+    repeated a batch, or because a GradScaler made all (fused) optimizers skip their step.
     """
 
     def __init__(
@@ -59,8 +59,9 @@ class OptimizerHooks:
         With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError.
 
         `writes` is called wherever the script runs within a local step: between two optimizers, and
-        in a closure. If the script `expects_backward` when the last of several optimizers has
-        stepped, that one counts as the first of its iteration, once per local step.
+        in a closure. If `expects_backward()` is true when the last of several optimizers has
+        stepped, that optimizer counts as the first of its iteration. This happens at most once per
+        local step.
         """
         check_optimizers(optimizers)
         self._optimizers = optimizers
@@ -71,8 +72,8 @@ class OptimizerHooks:
         self._expects_backward = expects_backward
         self._may_realign = True
         self.is_in_use: Callable[[Tensor], bool] | None = None
-        """While a local step ends without all optimizers, tells whether a backward pass may still
-        need a tensor."""
+        """A test of whether a backward pass may still need a tensor. It is set only while a local
+        step ends in which some optimizers have not stepped."""
 
         # The current local step.
         self._in_step = False
@@ -133,8 +134,9 @@ class OptimizerHooks:
         if not self._stepped or not self._handles:
             return
         if len(self._stepped) < len(self._optimizers):
-            # The step ends outside of a post hook, so the script has run since the last one. It may
-            # even be between a forward and a backward pass, whose saved weights must not change.
+            # The step ends outside of a post hook, so the script has run since the last hook. It
+            # may even be between a forward and a backward pass, whose saved weights must not
+            # change.
             self._writes.check()
             if updating is None:
                 self.is_in_use = in_use_test(self._stepped)
@@ -172,7 +174,7 @@ class OptimizerHooks:
                 "a closure computes gradients within the step, when it is too late to average "
                 "them. Call backward() first, and then optimizer.step() without a closure"
             )
-        # An optimizer that steps again begins a new local step, unless a mark will end this one.
+        # An optimizer that steps again begins a new local step, unless a mark will end this step.
         # Algorithms that average gradients cannot wait for that, as each step needs its average.
         if optimizer in self._stepped and (self._averages_gradients or not self._is_marked):
             self.end_step(optimizer)
@@ -210,7 +212,7 @@ class OptimizerHooks:
             self._writes.accept()
 
     def _run_last(self, optimizer: Optimizer) -> None:
-        """Moves the pre-hook behind any that the script has registered since."""
+        """Moves the pre-hook behind any hooks that the script has registered since."""
         handle = self._pre_hooks[optimizer]
         hooks: Any = handle.hooks_dict_ref()
         if handle.id in hooks:
@@ -344,7 +346,7 @@ def _noop(*_: Any) -> None:
 
 
 def check_optimizers(optimizers: Sequence[Optimizer]) -> None:
-    """Raises ConfigurationError for duplicate optimizers and unsupported ones, such as LBFGS."""
+    """Raises ConfigurationError for duplicate or unsupported optimizers, such as LBFGS."""
     for optimizer in optimizers:
         _check_optimizer(optimizer)
     if len(set(map(id, optimizers))) < len(optimizers):

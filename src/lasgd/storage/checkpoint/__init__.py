@@ -6,7 +6,7 @@ all ranks begin with that state (docs/design/0075-one-checkpoint.md). ../run_fil
 modules:
 
     file_format    splits state dicts into tensors and JSON, and writes and reads the files
-    transfer       finds the newest checkpoint of all ranks, and sends it to those that lack it
+    transfer       finds the newest checkpoint of all ranks, and sends it to ranks that lack it
     script_state   the objects in a checkpoint, and how each kind is restored
     saving         decides when a checkpoint is due, and writes it in the background
 """

@@ -1,7 +1,8 @@
-"""Writes, reads and deletes checkpoints.
+"""The checkpoint format: encodes state dicts, and writes, reads and deletes checkpoint files.
 
 A checkpoint is the file SAMPLES.safetensors. Its metadata has the version of the format, the
-`Contents` as JSON, and a checksum of those and of the tensors.
+`Contents` as JSON, and a checksum of the contents and the tensors. Nested state dicts are split
+into tensors and JSON, so a checkpoint needs no pickle.
 """
 
 from __future__ import annotations
@@ -26,20 +27,17 @@ from lasgd.runtime.data.batch_iterator import LoopPosition
 from lasgd.storage.run_folder.file_utils import find_checkpoints
 from lasgd.storage.run_folder.model_file import save_tensors
 
-# Splits nested state dicts into tensors and JSON, so that a checkpoint needs no pickle.
-#
-# Numbers, strings, None and lists stand for themselves. Any other value becomes a JSON object whose
-# only key names its kind:
-#
-#     {0: torch.ones(3)}   is encoded as   {"dict": [[0, {"tensor": "optimizer/state/0"}]]}
-
-
 AddTensor = Callable[[str, Tensor], None]
-"""Receives the name and the values of each dense tensor in a state."""
+"""A callback that receives the name and the values of each dense tensor in a state."""
 
 
 def encode_state(state: Any, name: str, add_tensor: AddTensor) -> Any:
     """Returns `state` as JSON values, in which tensors have names that begin with `name`.
+
+    Numbers, strings, None and lists stand for themselves. Any other value becomes a JSON object
+    whose only key names its kind:
+
+        {0: torch.ones(3)}   is encoded as   {"dict": [[0, {"tensor": "optimizer/state/0"}]]}
 
     Raises ConfigurationError for a value that is neither a tensor nor a plain Python value.
     """
@@ -98,7 +96,7 @@ def decode_state(encoded: Any, tensors: dict[str, Tensor]) -> Any:
         case {"counter": pairs}:
             return Counter(dict(decode_state(pairs, tensors)))
         case {"tensor": name}:
-            # Each is used once, so a small file cannot describe a large state.
+            # Each tensor is used once, so a small file cannot describe a large state.
             return tensors.pop(name)
         case {"complex": values}:
             return torch.view_as_complex(decode_state(values, tensors))
@@ -121,14 +119,14 @@ class Contents(msgspec.Struct):
     round: Count
     position: LoopPosition
     budget: tuple[float | None, float | None]  # in samples and in seconds
-    hyperparameters: str  # those with which the run began
-    shapes: list[list[int]]  # those of the model's parameters
+    hyperparameters: str  # the optimizer hyperparameters with which the run began
+    shapes: list[list[int]]  # the shapes of the model's parameters
     states: dict[str, Any]  # the result of `encode_state` for each object, by name
     has_joined: bool = False  # whether the rank that saved it had joined a run in progress
 
 
 class Checkpoint(NamedTuple):
-    """A file that has been read and verified."""
+    """A checkpoint file that has been read and verified."""
 
     path: Path
     checksum: int
@@ -138,7 +136,7 @@ class Checkpoint(NamedTuple):
 
 
 def write_checkpoint(folder: Path, contents: Contents, tensors: Mapping[str, Tensor]) -> None:
-    """Writes a checkpoint atomically, and then deletes all earlier ones but the last.
+    """Writes a checkpoint atomically, and then deletes all earlier checkpoints but the newest.
 
     Checkpoints with more samples are never deleted. Raises LasgdError or OSError.
     """
@@ -149,14 +147,14 @@ def write_checkpoint(folder: Path, contents: Contents, tensors: Mapping[str, Ten
     save_tensors(path, tensors, metadata)
 
     earlier = [other for other in find_checkpoints(folder) if other.name < path.name]
-    # Temporary files remain of received checkpoints, and of processes that were killed.
+    # Received checkpoints and killed processes leave temporary files behind.
     for outdated in [*earlier[:-1], *folder.glob(".*tmp*")]:
         with suppress(OSError):  # Windows does not delete a file that a rank is reading
             outdated.unlink()
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
-    """Reads a file that may come from another machine. Raises ConfigurationError."""
+    """Reads a checkpoint that may come from another machine. Raises ConfigurationError."""
     try:
         return _read(path)
     except Exception as error:  # a damaged file can raise any type of exception
@@ -185,7 +183,7 @@ def _read(path: Path) -> Checkpoint:
 
 
 def read_newest(folder: Path) -> tuple[Checkpoint | None, list[str]]:
-    """Returns the newest intact checkpoint in `folder`, and the problems of any newer ones."""
+    """Returns the newest intact checkpoint in `folder`, and why any newer files are unreadable."""
     problems = []
     for path in reversed(find_checkpoints(folder)):
         try:

@@ -1,6 +1,6 @@
-"""Takes the leader's state when a checkpoint is due, and writes it in a background thread.
+"""Copies the leader's state when a checkpoint is due, and writes it in a background thread.
 
-Nothing here communicates with other members. Hosts that do not share the run folder each have a
+Saving needs no communication between nodes. Hosts that do not share the run folder each have a
 leader of their own, and a resumed run takes the newest of their checkpoints.
 """
 
@@ -44,7 +44,7 @@ class CheckpointSaver(RuntimeComponent):
         leads_folder: Callable[[], bool],
         warn: Callable[[str], None],
     ):
-        """`warn` learns of each checkpoint that is not saved, on any thread."""
+        """`warn` is called, on any thread, for each checkpoint that is not saved."""
         self._folder = folder
         self._runtime = runtime
         self._progress = runtime.loop_state
@@ -61,13 +61,13 @@ class CheckpointSaver(RuntimeComponent):
 
     def wait_finalized(self) -> None:
         """Saves a stopped run, or the final average, from which a larger budget continues."""
-        if self._progress.end is not EndReason.STOP:  # it may have saved as it tried to leave
+        if self._progress.end is not EndReason.STOP:  # the rank may have saved while leaving
             self._has_saved_last = False
         self._save_last()
         self._wait_written()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Saves the state of a rank that has left, because it may be the last one of the run."""
+        """Saves the state of a rank that has left, because it may be the run's last rank."""
         # Any other close may follow an exception in the middle of a step. A node has saved when
         # its ranks agreed to leave.
         if self._progress.end is EndReason.DEPARTED and self._runtime.role.is_alone:
@@ -106,7 +106,10 @@ class CheckpointSaver(RuntimeComponent):
         self._has_saved_last = True
         self._wait_written()
         if not self._try_saving():
-            self._warn("the last checkpoint was not saved: this rank is recovering or writing")
+            self._warn(
+                "the last checkpoint was not saved: this rank is recovering, or is still writing "
+                "the previous checkpoint"
+            )
 
     def _try_saving(self) -> bool:
         """Starts writing if this rank leads its folder. Returns False if it cannot do so now."""

@@ -34,15 +34,15 @@ class ScriptState:
         for index, optimizer in enumerate(plan.optimizers):
             self._optimizers[f"optimizer {index}" if index else "optimizer"] = optimizer
         self._objects: dict[str, Any] = {}
-        # It is kept until the first step, for the objects that are registered after `attach`.
+        # The checkpoint is kept until the first step, for objects registered after `attach`.
         self._restored: Checkpoint | None = None
         self._has_stepped = False
 
         self.is_from_late_joiner = False
-        """Whether it was restored from a rank that had missed the first steps of the run."""
+        """Whether the state was restored from a rank that had missed the first steps of the run."""
         self.budget = (plan.samples, plan.seconds)
         self.hyperparameters = "; ".join(map(_describe, self._param_groups()))
-        """Those with which the run began, before it was first resumed."""
+        """The optimizer hyperparameters with which the run began, before it was first resumed."""
         self.shapes = [list(parameter.shape) for parameter in plan.role.module.parameters()]
         self.register({"model": plan.role.module, **self._optimizers})
 
@@ -86,7 +86,7 @@ class ScriptState:
         return states
 
     def restore(self, checkpoint: Checkpoint, restores_model: bool) -> None:
-        """Loads the optimizers, and the objects that are registered from now on.
+        """Restores the optimizers, the model if `restores_model`, and objects registered later.
 
         Raises ConfigurationError if the checkpoint does not fit them.
         """
@@ -97,7 +97,7 @@ class ScriptState:
             self._warn(
                 f"the script sets {self.hyperparameters}, but the resumed run began with "
                 f"{escape_controls(contents.hyperparameters)} and keeps its own values. To train "
-                "with others, use another folder"
+                "with other values, use another folder"
             )
             self.hyperparameters = contents.hyperparameters
         if restores_model:
@@ -108,7 +108,7 @@ class ScriptState:
         self.is_from_late_joiner = contents.has_joined
 
     def step_done(self) -> None:
-        """Ends the registration at the first step, and warns if it has left out a scheduler."""
+        """Ends the registration at the first step, and warns if a scheduler is not registered."""
         if self._has_stepped:
             return
         self._has_stepped = True
@@ -123,7 +123,7 @@ class ScriptState:
             )
 
     def _schedulers(self) -> list[Any]:
-        """Returns the registered schedulers, also those that do not derive from PyTorch's."""
+        """Returns the registered schedulers, even if they do not derive from LRScheduler."""
         return [value for value in self._objects.values() if hasattr(value, "optimizer")]
 
     def _check_extendable(self) -> None:
@@ -170,7 +170,7 @@ class ScriptState:
             # Its state dict would bring back the length of the old schedule.
             _replay_scheduler(value, state, contents.position["epochs_done"])
         elif isinstance(value, torch.GradScaler) and not state:
-            pass  # it was disabled on the machine that saved it, so this one starts anew
+            pass  # it was disabled on the machine that saved it, so this scaler starts anew
         elif isinstance(value, MutableMapping):
             value.update(copy.deepcopy(state))
         else:
@@ -234,7 +234,8 @@ def _copy_like(parameter: Tensor, value: Any) -> Any:
 def _saved_groups(optimizer: Optimizer, state: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Returns the saved parameter groups, with the optimizer's options that depend on the machine.
 
-    Those are the choice of the kernels, and the options that the saving PyTorch did not have.
+    The optimizer keeps its choice of kernels, and any option that the checkpoint lacks because
+    another version of PyTorch saved it.
     """
     groups = []
     for own, saved in zip(optimizer.param_groups, state["param_groups"], strict=False):
@@ -244,11 +245,11 @@ def _saved_groups(optimizer: Optimizer, state: Mapping[str, Any]) -> list[dict[s
 
 
 def _replay_scheduler(scheduler: Any, state: Mapping[str, Any], epochs: int) -> None:
-    """Steps a new scheduler as often as the one that saved `state`. It keeps its own length."""
+    """Steps a new scheduler to the step count in `state`, keeping the new schedule's length."""
     while "last_epoch" not in state:  # a ChainedScheduler has only the counts of its parts
         state = state["_schedulers"][0]
     for group, lr in zip(scheduler.optimizer.param_groups, scheduler.get_last_lr(), strict=False):
-        group["lr"] = lr  # most schedulers derive the next value from this one
+        group["lr"] = lr  # most schedulers derive the next learning rate from the current one
     steps = state["last_epoch"]
     if steps == epochs - 1:  # the final checkpoint precedes the step that ends the last epoch
         steps = epochs

@@ -16,13 +16,14 @@ from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.storage.checkpoint.file_format import Checkpoint, read_checkpoint, read_newest
 from lasgd.storage.run_folder.file_utils import atomic_write
-from lasgd.system.host import available_bytes
+from lasgd.system.host import available_memory_bytes
 
 RECENT_SHARE = 0.95
-"""Ranks save at slightly different moments, so this share of the samples is as good as all."""
+"""A checkpoint with this fraction of the newest checkpoint's samples counts as equally recent,
+because ranks save at slightly different moments."""
 
 _Offer = tuple[Count, bool, Count]
-"""The samples of a rank's newest checkpoint, whether it is a late joiner's, and its checksum."""
+"""The samples of a rank's newest checkpoint, whether a late joiner saved it, and its checksum."""
 _PartSizes = Annotated[list[Count], Meta(max_length=2**20)]
 
 
@@ -36,7 +37,7 @@ def wait_newest(
     """Returns the intact checkpoint with the most samples in any rank's `folder`. Collective.
 
     A rank that lacks it receives it, except for the tensors that are `known` to it, such as frozen
-    weights. Raises ConfigurationError if there is none, and PeerError.
+    weights. Raises PeerError, or ConfigurationError if no rank has an intact checkpoint.
     """
     own, own_problems = read_newest(folder)
     own_offer = own and (own.contents.samples, own.contents.has_joined, own.checksum)
@@ -72,14 +73,14 @@ def wait_newest(
         wait_broadcast(group, parts, timeout_s, source, "a checkpoint")
         return own
 
-    if sum(sizes) > available_bytes():
+    if sum(sizes) > available_memory_bytes():
         raise ConfigurationError(
             f"the checkpoint of rank {source} has {sum(sizes):,} bytes, which is more than the "
             f"free memory of rank {group.rank}. Copy it to {folder} on this host"
         )
     received = torch.zeros(sum(sizes), dtype=torch.uint8, device="cpu")
     wait_broadcast(group, received.split(sizes), timeout_s, source, "a checkpoint", known)
-    # No character of this name comes from another rank, and it replaces no checkpoint.
+    # The file name contains no text from another rank, and cannot overwrite a checkpoint.
     path = folder / f".received-{group.rank}.tmp"
     with atomic_write(path) as temporary:
         folder.mkdir(exist_ok=True)

@@ -29,7 +29,7 @@ class RankReport(BaseModel):
 
     record: RankSummary
     notes: list[str] = []
-    dtypes: list[str] = []  # of the final weights
+    dtypes: list[str] = []  # the dtypes of the final weights
     digest: str = ""
 
     @classmethod

@@ -52,11 +52,12 @@ checkpoint."""
 class Recorder(RuntimeComponent):
     """Records a run in a folder that `lasgd watch` can read.
 
-    `lasgd.attach(run="runs/a")` creates one and also saves checkpoints, whereas
-    `lasgd.attach(run=lasgd.Recorder("runs/a"))` saves none. Every
-    rank has a recorder, but only the lowest live rank that shares the folder writes the progress,
-    the evaluations, the final model, the timeline and run.json. A file that cannot be written
-    causes a warning and does not stop training.
+    `lasgd.attach(run="runs/a")` creates a recorder and also saves checkpoints, whereas
+    `lasgd.attach(run=lasgd.Recorder("runs/a"))` saves no checkpoints.
+
+    Every rank has a recorder, but only the lowest live rank that shares the folder writes the
+    progress, the evaluations, the final model, the timeline and run.json. A file that cannot be
+    written causes a warning and does not stop training.
 
     Args:
         folder: The run folder. It must be new, empty, or contain an unfinished run.
@@ -77,7 +78,7 @@ class Recorder(RuntimeComponent):
     # Called by `attach`, in this order
 
     def extend(self, samples: int | None, seconds: float | None) -> None:
-        """Reopens a finished run in the folder if this budget exceeds its own."""
+        """Reopens a finished run in the folder if the given budget exceeds that run's budget."""
         if not has_smaller_budget(self.folder, samples, seconds):
             return
         subfolder = reopen_finished(self.folder)
@@ -90,9 +91,9 @@ class Recorder(RuntimeComponent):
     def open(self, group: RankGroup, rank: int, run_id: str, settings: Mapping[str, Any]) -> None:
         """Registers this rank in the run folder.
 
-        It precedes the synchronization of the models, so that all ranks are registered when one
-        asks whether it is the leader. Raises ConfigurationError if the folder is used by another
-        run or contains files that must not be overwritten.
+        It is called before the models are synchronized, so that all ranks are registered when a
+        rank asks whether it is the leader. Raises ConfigurationError if the folder is used by
+        another run or contains files that must not be overwritten.
         """
         self._group = group
         self._settings = dict(settings)
@@ -103,7 +104,7 @@ class Recorder(RuntimeComponent):
         self._runtime = runtime
         self._timeline = Timeline(runtime.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
         self._registration.find_moved(self._group.members)
-        # Only the first leader discards lines of an earlier attempt. Later ones append.
+        # Only the first leader discards lines of an earlier attempt. Later leaders append.
         self._must_truncate = self.is_leader()
         runtime.on_record(self._add_interval)
         runtime.metrics_logger.add_sink(self)
@@ -111,7 +112,7 @@ class Recorder(RuntimeComponent):
     # During training
 
     def is_leader(self) -> bool:
-        """Returns whether this rank precedes all live ones that share its run folder."""
+        """Returns whether this rank precedes all live ranks that share its run folder."""
         preceding = self._runtime.leadership.preceding_ranks()
         return not any(self._registration.shares_folder_with(rank) for rank in preceding)
 
@@ -194,7 +195,7 @@ class Recorder(RuntimeComponent):
         """Records why an incomplete run has ended, and releases the run folder."""
         if self._is_complete:
             return
-        # The lock is released before those of the other ranks are checked. Of several ranks that
+        # This rank releases its lock before it checks the other ranks' locks. Of several ranks that
         # leave at the same time, at least one therefore finds that it is the last.
         self.release()
         runtime = self._runtime
@@ -203,7 +204,7 @@ class Recorder(RuntimeComponent):
             reason = DEPARTED_MESSAGE
         elif not reason and runtime.counters.local_steps:
             reason = "closed before the final average"
-        # The other ranks of an elastic run continue without this one.
+        # The other ranks of an elastic run continue without this rank.
         is_last = self._registration.is_last() if self._group.is_elastic else self.is_leader()
         if not reason or not is_last:
             return
@@ -246,7 +247,7 @@ class Recorder(RuntimeComponent):
         run_state = runtime.run_state
         now_s = time.perf_counter()
         own_wall_s = (runtime.end_agreed_s or now_s) - (runtime.counters.started_s or now_s)
-        # Another rank may have taken its first step earlier. The run's clock is that rank's.
+        # Another rank may have taken its first step earlier. The run's time starts there.
         wall_s = max(own_wall_s, run_state.elapsed_s - runtime.counters.earlier_s)
         resumed_from_samples = run_state.resumed_samples or None
         if runtime.has_joined:  # this rank has not seen the start of the run
@@ -264,7 +265,7 @@ class Recorder(RuntimeComponent):
 
     def _write_results(self, record: RunRecord, timelines: Sequence[Timeline]) -> None:
         # The model comes first and run.json last, so a folder with the status "finished" has both.
-        # A failure to write one file does not prevent the others.
+        # A failure to write one file does not prevent writing the other files.
         runtime = self._runtime
         with self._write_lock:
             if record.status == "finished":
@@ -290,7 +291,7 @@ class Recorder(RuntimeComponent):
 
 
 def _are_identical(reports: Sequence[RankReport]) -> bool | None:
-    """Compares the final weights. Returns None if they differ only between precisions."""
+    """Returns whether the final weights are equal, or None if they differ only between dtypes."""
     digests = {report.digest for report in reports}
     if len(digests) == 1:
         return True

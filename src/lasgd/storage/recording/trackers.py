@@ -18,13 +18,13 @@ from lasgd.runtime.training_loop import Leadership
 class Tracker(Protocol):
     """The interface of an experiment tracker.
 
-    Its methods run on a background thread and never block training.
+    A tracker's methods run on a background thread and never block training.
     """
 
     def log(self, metrics: Mapping[str, float], samples: int, /) -> None:
         """Logs named metrics, about once a second.
 
-        `samples` is the number processed by all ranks together.
+        `samples` is the number of samples that all ranks together have processed.
         """
 
     def close(self) -> None:
@@ -110,7 +110,7 @@ def check_trackers(trackers: Sequence[str | Tracker]) -> None:
 class TrackerSink:
     """Forwards logged metrics to an experiment tracker while this rank is the leader of the run.
 
-    That rank opens the tracker immediately, so that a broken tracker raises ConfigurationError
+    The leader opens the tracker immediately, so that a broken tracker raises ConfigurationError
     before training.
     """
 

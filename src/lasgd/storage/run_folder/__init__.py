@@ -1,9 +1,9 @@
 """The files of a run folder, written so that a crash or a full disk corrupts no earlier result.
 
-records      run.json and metrics.jsonl, and a list of all files
+records      run.json and metrics.jsonl, reopening a finished run, and a list of all files
 progress     status.json and progress.jsonl, and whether a run is still in progress
 timeline     timeline.json.gz, a trace of computation and communication
 model_file   model.safetensors
 lock         keeps two runs out of one folder
-file_utils   atomic writes
+file_utils   atomic writes, and finding checkpoints
 """

@@ -19,7 +19,7 @@ def lock_folder(path: Path, is_shared: bool = False) -> Iterator[int]:
     """Locks an existing folder or file, and yields the file descriptor that holds the lock.
 
     The lock is exclusive by default. Raises ConfigurationError if another process holds a
-    conflicting one. Does nothing on a file system without locks. On network file systems, the lock
+    conflicting lock. Does nothing on a file system without locks. On network file systems, the lock
     on a folder is visible only to processes of the same host.
     """
     with files.open_for_locking(path) as descriptor:
@@ -62,7 +62,7 @@ def prepare_run_folder(out: Path, resumes: bool = False) -> Iterator[None]:
                 raise _in_use_error(out)
             if not resumes:
                 check_unused(out)
-            # The ranks share the lock on the folder. That on logs/ keeps out a second command.
+            # The ranks share the lock on the folder. The lock on logs/ keeps out a second command.
             stack.enter_context(lock_folder(out, is_shared=True))
             (out / "logs").mkdir(exist_ok=True)
             stack.enter_context(lock_folder(out / "logs"))
@@ -97,8 +97,8 @@ class RankFolderLock:
 
     The rank locks ranks/RUN/RANK.lock while it is alive. RUN is a hash of `run_id`.
 
-    Raises ConfigurationError if another run is using the folder, and unless the folder is empty or
-    contains an unfinished run.
+    Raises ConfigurationError if another run is using the folder, or if the folder holds a finished
+    run or the files of another program.
     """
 
     def __init__(self, folder: Path, rank: int, run_id: str):
@@ -123,7 +123,7 @@ class RankFolderLock:
         # This file must exist before ranks/ does, so that the check passes on the other ranks.
         (folder / PROGRESS_FILE).touch()
 
-        # The rank takes its own lock before it looks for those of other runs. Of two runs that
+        # The rank takes its own lock before it looks for other runs' locks. Of two runs that
         # start at the same time, at least one therefore sees the other.
         self._registry.mkdir(parents=True, exist_ok=True)
         self._lock_file(self._rank).touch()
@@ -135,7 +135,7 @@ class RankFolderLock:
         files.remove(self._run_file)  # it describes the previous attempt
 
     def find_moved(self, registered: Sequence[int]) -> None:
-        """Finds those live, `registered` ranks that used this folder only in an earlier attempt."""
+        """Notes which live, `registered` ranks used this folder only in an earlier attempt."""
         self._elsewhere = [rank for rank in registered if is_locked(self._lock_file(rank)) is False]
 
     def shares_folder_with(self, rank: int) -> bool:

@@ -1,7 +1,8 @@
-"""Reads and writes the live statistics for `lasgd watch`.
+"""Reads and writes the live statistics for `lasgd watch`, and determines the status of a run.
 
 status.json has the current state of a run and its ranks, and is replaced every second.
 progress.jsonl is a history of at most a few thousand lines, without the ranks.
+`read_status` tells from a run folder whether its run is in progress, has ended, or has crashed.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class ProgressWriter:
         self._next_line_s = -math.inf
 
     def write(self, line: Mapping[str, Any], **details: Any) -> None:
-        """Replaces the state by `line` and its `details`, and adds `line` to the history if due.
+        """Writes `line` and `details` to status.json, and appends `line` to progress.jsonl if due.
 
         Raises OSError or LasgdError.
         """
@@ -68,7 +69,7 @@ def host_id() -> str:
     return hashlib.blake2b(identity.encode(), digest_size=4).hexdigest()
 
 
-# Determines from a run folder whether its run is in progress, has ended, or has crashed.
+# The status of a run
 
 
 HEARTBEAT_TIMEOUT_S = 15.0

@@ -1,5 +1,7 @@
 """The schemas of run.json and metrics.jsonl, and functions to read and write them.
 
+`reopen_finished` prepares the folder of a finished run for more training.
+
 A run folder contains:
 
 run.json           the settings, status and results of the run (`RunRecord`)
@@ -11,8 +13,8 @@ logs/              the output of each rank
 ranks/             the lock file of each rank (lock.py)
 checkpoints/       the state needed to resume the run
 model.safetensors  the final averaged model
-classifier.json    its class names and preprocessing (recipe/classifier.py)
-finished-at-N/     the results after N samples, if the run was then extended (run_folder/records.py)
+classifier.json    the model's class names and preprocessing (recipe/classifier.py)
+finished-at-N/     the results after N samples, if the run was then extended (`reopen_finished`)
 snapshots/         model snapshots to evaluate, which are deleted when the run has finished
 """
 
@@ -143,7 +145,7 @@ class RunRecord(_JsonRecord):
     wire: str | None = None
     """The wire format in use at the end of the run."""
     ranks: list[RankSummary] = []
-    """The ranks that have taken part until the end. After a failure, only the one that wrote it."""
+    """The ranks that have taken part until the end. After a failure, only the writing rank."""
     error: str | None = None
     health: list[HealthEvent] = []
     counted: dict[int, int] = {}
@@ -213,7 +215,7 @@ def read_record(path: Path, schema: type[RecordT]) -> RecordT:
 
 
 def read_json(path: Path) -> Any:
-    """Reads a JSON file. Raises a ConfigurationError that names it."""
+    """Reads a JSON file. Raises a ConfigurationError that names the file."""
     try:
         return json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
@@ -248,7 +250,7 @@ def append_line(path: Path, line: Mapping[str, Any]) -> None:
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
-    """Returns the objects in a JSON Lines file, or none without the file."""
+    """Returns the objects in a JSON Lines file, or [] if the file does not exist."""
     lines = []
     if path.exists():
         for text in path.read_bytes().splitlines():
@@ -260,7 +262,7 @@ def read_lines(path: Path) -> list[dict[str, Any]]:
 
 
 def truncate_lines(path: Path, samples: int) -> None:
-    """Removes the lines after `samples` from a JSON Lines file, and all lines if that is 0."""
+    """Removes the lines after `samples` from a JSON Lines file. With 0, removes all lines."""
     if not path.exists():
         return
     lines = [line for line in read_lines(path) if samples and line["samples"] <= samples]
@@ -296,13 +298,13 @@ def as_json(obj: Any) -> Any:
     return _finite_or_none(obj)
 
 
-# Reopens the folder of a finished run for more training, and keeps its results in a subfolder.
+# Extending a finished run
 
 
 def reopen_finished(out: Path) -> Path | None:
-    """Makes a finished run resumable.
+    """Makes a finished run resumable, and keeps its model and results in a subfolder.
 
-    Returns the subfolder with its model and results, or None if it is unfinished.
+    Returns that subfolder, or None if the run is unfinished.
 
     The subfolder is a run folder of its own for `lasgd predict`. The model also stays in `out`,
     until the longer run replaces it. Several ranks may call this at once: each adds the files that

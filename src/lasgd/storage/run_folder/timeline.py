@@ -18,7 +18,7 @@ from lasgd.common.protocol import Label, Rank, decode, decompress, encode
 from lasgd.storage.run_folder.file_utils import atomic_write
 
 COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
-"""The kinds of intervals that the communicator adds; the training thread adds all others."""
+"""The kinds of intervals that the communicator adds. The training thread adds all other kinds."""
 
 _Microseconds = Annotated[int, Meta(ge=-(2**53), le=2**53)]
 
@@ -32,7 +32,7 @@ class Timeline:
     def __init__(self, rank: int, capacity: int = 100_000) -> None:
         self.rank = rank
         self.intervals: list[tuple[str, float, float]] = []
-        """The kind, the beginning and the end of each, in seconds."""
+        """The kind, the beginning and the end of each interval, with times in seconds."""
         self._capacity = capacity
 
     def add(self, kind: str, begin_s: float, end_s: float) -> None:

@@ -1,0 +1,91 @@
+"""Connects each new wrapper to its process's coordinator, which it closes when the program ends."""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing.util
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from lasgd.common.errors import ConfigurationError, PeerError
+from lasgd.ddp.coordinator import Coordinator
+from lasgd.ddp.handshake import Handshake
+from lasgd.ddp.machines import Cluster
+from lasgd.ddp.notices import report
+from lasgd.ddp.reduction import Reduction
+
+MIN_TIMEOUT_S = 5.0
+
+_coordinators: dict[Any, Coordinator] = {}
+"""The coordinator of the default process group, by group, because a program may recreate it."""
+
+
+def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Reduction | None:
+    """Compares the ranks and gives them the weights of rank 0, as DDP's constructor does.
+
+    Returns None if lasgd cannot connect the ranks. Raises ConfigurationError and PeerError.
+    """
+    tensors = list(wrapper._module_parameters)
+    if arguments.get("broadcast_buffers") is not False:
+        tensors += wrapper.modules_buffers
+    coordinator = _coordinators.get(dist.group.WORLD)
+    if coordinator:
+        coordinator.wait_reached("wrapper")
+    handshake = Handshake(wrapper)
+    handshake.wait_compared(mode, tensors)
+    coordinator = coordinator or _wait_coordinator(handshake)
+
+    if arguments.get("init_sync", True):
+        values = [tensor.detach() for tensor in tensors]
+        is_plain = all(type(each) is Tensor and not each.is_sparse for each in values)
+        if coordinator and is_plain and not coordinator.cluster.is_fast:
+            coordinator.cluster.wait_broadcast(values, "the initial weights")
+        else:
+            wrapper._distributed_broadcast_coalesced(values, wrapper.broadcast_bucket_size)
+    return coordinator.add(wrapper, mode) if coordinator else None
+
+
+def wait_ended() -> None:
+    """Prints the summary and disconnects. Raises PeerError if other ranks are still training."""
+    while _coordinators:
+        _, coordinator = _coordinators.popitem()
+        coordinator.wait_closed()
+
+
+def _wait_coordinator(handshake: Handshake) -> Coordinator | None:
+    wait_ended()
+    timeout_s = _read_timeout_s()
+    cluster = Cluster(handshake)
+    if not cluster.is_connected:
+        cluster.peers.leave()
+        report(
+            "using exact DDP, because lasgd cannot connect the ranks. Allow TCP connections "
+            "between them, name their interface in GLOO_SOCKET_IFNAME, and set LASGD_SECRET "
+            "to the same value on all ranks or on none"
+        )
+        return None
+    _coordinators[dist.group.WORLD] = Coordinator(cluster, timeout_s)
+    # Unlike `atexit`, this also runs in a forked rank, and never in a fork of this process.
+    multiprocessing.util.Finalize(None, _wait_ended_at_exit, exitpriority=0)
+    return _coordinators[dist.group.WORLD]
+
+
+def _wait_ended_at_exit() -> None:
+    try:
+        wait_ended()
+    except PeerError as error:
+        report(str(error))
+
+
+def _read_timeout_s() -> float:
+    text = os.environ.get("LASGD_DDP_TIMEOUT_S") or "60"
+    with contextlib.suppress(ValueError):
+        if float(text) >= MIN_TIMEOUT_S:
+            return float(text)
+    raise ConfigurationError(
+        f"LASGD_DDP_TIMEOUT_S should be a number of seconds from {MIN_TIMEOUT_S:g} on, got {text!r}"
+    )
