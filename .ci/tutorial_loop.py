@@ -1,6 +1,6 @@
-"""Runs the loop in README, on ranks that torchrun has started, and compares their replicas.
+"""Runs the tutorial's loop on ranks that torchrun has started, and compares their replicas.
 
-    torchrun --standalone --nproc-per-node 2 .ci/readme_loop.py
+    torchrun --standalone --nproc-per-node 2 .ci/tutorial_loop.py
 
 `.ci/run` does so where the package is installed without an extra. So this imports only torch and
 lasgd.
@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 import lasgd
 
-README = Path(__file__).parent.parent / "README.md"
+TUTORIAL = Path(__file__).parent.parent / "docs/tutorials/training-loop.md"
 
 
 def main() -> None:
@@ -25,7 +25,7 @@ def main() -> None:
 
     Raises AssertionError where the ranks end with different ones.
     """
-    [diff] = re.findall(r"```diff\n(.*?)```", README.read_text(encoding="utf-8"), re.DOTALL)
+    [diff] = re.findall(r"```diff\n(.*?)```", TUTORIAL.read_text(encoding="utf-8"), re.DOTALL)
     loop = "".join(line[1:] for line in diff.splitlines(keepends=True) if not line.startswith("-"))
     torch.manual_seed(0)  # on every rank, as scripts do
     x = torch.randn(1024, 4)
@@ -40,7 +40,7 @@ def main() -> None:
         "DataLoader": torch.utils.data.DataLoader,
         "dataset": data,
     }
-    # seconds, where README's budget takes a minute
+    # seconds, where the tutorial's budget takes a minute
     exec(re.sub(r"samples=[\d_]+", "samples=100_000", loop), names)
 
     replica = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])

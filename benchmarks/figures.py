@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shared import converged_results, paper_report, paper_setups
+from shared.ddp_blocks import IMAGENET_LABELS
 from shared.development_speedups import speedups_by_mix
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
 from shared.paper_report import STYLES, PaperResults
@@ -20,6 +21,36 @@ from shared.reporting import read_results
 
 Measurements = Mapping[str, Any]
 """The `figures` of a stored result."""
+
+# The README's figure
+
+IMAGENET_STYLES = {
+    "reference": {"color": BLUE, "linestyle": ":"},
+    "lasgd": {"color": ORANGE, "linewidth": 2.8},
+    "alone": {"color": GREY},
+    "powersgd:4": {"color": PURPLE},
+    "fp16": {"color": GREEN},
+    "ddp": {"color": BLUE},
+}
+
+
+def imagenet_data(measurements: Measurements) -> dict[str, Any]:
+    """Returns the curve of each method with seed 1, which is the seed that all of them have."""
+    return {method: measurements["runs"][f"{method} | 1"]["curve"] for method in IMAGENET_STYLES}
+
+
+def draw_imagenet(curves: Mapping[str, Any], path: Path) -> None:
+    """Plots the accuracy against the time since the start of the command."""
+    figure, axes = pyplot().subplots(figsize=(9.6, 3.6), layout="constrained")
+    for method, curve in curves.items():
+        minutes = [0] + [seconds / 60 for seconds, _ in curve]
+        top1 = [5] + [accuracy for _, accuracy in curve]  # chance, with 20 classes
+        label = f"{IMAGENET_LABELS[method]}: {top1[-1]:.1f} % in {minutes[-1]:.1f} min"
+        axes.plot(minutes, top1, marker="o", markevery=[-1], label=label, **IMAGENET_STYLES[method])
+    axes.set(xlabel="minutes", ylabel="top-1 accuracy, %", xlim=(0, 5), ylim=(0, 60))
+    figure.legend(loc="outside right center", frameon=False, labelcolor="linecolor")
+    save(figure, path, curves)
+
 
 # Scripts that call `attach`
 
@@ -162,6 +193,7 @@ FIGURES = {
     "converged": Figure(
         "converged", lambda stored: converged_results.curves(stored["runs"]), draw_converged
     ),
+    "imagenet": Figure("imagenet", imagenet_data, draw_imagenet),
     "paper_claim": Figure("paper_claim", paper_claim_data, paper_report.draw),
     "scaling": Figure("scaling", lambda stored: stored["runs"], draw_scaling),
     "speedup": Figure(

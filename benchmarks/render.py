@@ -10,6 +10,7 @@ import argparse
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from shared import ablation_tables, ddp_blocks, research_blocks, user_blocks
 from shared.markdown import table
@@ -40,14 +41,18 @@ BLOCKS = {
     "ddp_overhead": ddp_blocks.overhead,
     "ddp_speeds": ddp_blocks.speeds,
     "ddp_trainers": ddp_blocks.trainers,
-    "default_headline": research_blocks.default_headline,
     "faults": user_blocks.faults,
     "host_cost": user_blocks.host_cost,
+    "imagenet": ddp_blocks.imagenet,
+    "imagenet_headline": ddp_blocks.imagenet_headline,
+    "long_runs": research_blocks.long_runs,
+    "long_runs_summary": partial(
+        research_blocks.long_runs, methods=("lasgd", "plain_lasgd", "sync_fp16", "osgp_momentum")
+    ),
     "optimizer_rules": ablation_tables.optimizer_rules,
     "overhead": user_blocks.overhead,
     "paper_clusters": research_blocks.paper_clusters,
     "paper_delays": research_blocks.paper_delays,
-    "paper_fp16": research_blocks.paper_fp16,
     "paper_headline": research_blocks.paper_headline,
     "rival": research_blocks.rival,
     "run_cards": run_cards,

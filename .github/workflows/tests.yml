@@ -27,6 +27,29 @@ jobs:
       - name: Run the fast tests, the smoke tests and the checks
         run: sudo env "PATH=$PATH" .ci/run
 
+  # The oldest PyTorch that pyproject.toml allows, and the newest release.
+  other-pytorch:
+    strategy:
+      fail-fast: false
+      matrix:
+        torch: ["torch==2.7.*", "torch"]
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    env:
+      OMP_NUM_THREADS: "1"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: python -m pip install "${{ matrix.torch }}" -e ".[test]"
+      - name: Run the fast tests of the library and the DDP class
+        run: >
+          python -m pytest -n 3 --dist worksteal -m "not slow"
+          tests/{algorithms,api,communication,core,ddp,runtime,storage}
+
   other-systems:
     strategy:
       fail-fast: false

@@ -7,9 +7,9 @@ A small network learns the lossless images of CIFAR-10 in virtual time, on clust
 timing of ResNet-50. paper_claim_on_hosts.py runs the same comparison on real machines.
 
     headline    six methods on 8 ranks with 10 Gbit/s, with three seeds
-    fp16        synchronous SGD there, with the timing of fp16 gradients
     8-ranks     the same with 10 and 100 Gbit/s, with and without a straggler
     32-ranks    likewise
+    default     `lasgd` with its defaults on all of those clusters
     delays      slower links
     additions   from plain LASGD to the default of `lasgd`, one addition at a time
     alone       one machine, with and without outer momentum and the boost
@@ -78,9 +78,9 @@ def comparison(clusters: Sequence[Cluster], methods: Sequence[str], seed: int = 
 
 PARTS = {
     "headline": [setup for seed in SEEDS for setup in comparison([HEADLINE], [*METHODS], seed)],
-    "fp16": [setup for seed in SEEDS for setup in comparison([paper_setups.WITH_FP16], [], seed)],
     "8-ranks": comparison([each for each in CLUSTERS if each.ranks == 8], [*METHODS]),
     "32-ranks": comparison([each for each in CLUSTERS if each.ranks == 32], [*METHODS]),
+    "default": [Setup("lasgd", cluster) for cluster in CLUSTERS],
     "delays": comparison(paper_setups.BY_DELAY, ["plain_lasgd", *paper_setups.GOSSIP]),
     "additions": comparison([HEADLINE, paper_setups.SLOW_LINK], [*paper_setups.ADDITIONS]),
     "alone": [

@@ -6,8 +6,44 @@ from collections import defaultdict
 from collections.abc import Mapping
 from statistics import fmean
 
-from shared.markdown import table, value_range
+from shared.markdown import paragraph, table, value_range
 from shared.reporting import Result, format_value
+
+IMAGENET_LABELS = {
+    "reference": "DDP on an unlimited link",
+    "lasgd": "lasgd",
+    "alone": "one machine",
+    "powersgd:4": "DDP with PowerSGD",
+    "fp16": "DDP with fp16 (extrapolated)",
+    "ddp": "DDP (extrapolated)",
+}
+
+
+def _imagenet_values(results: Mapping[str, Result], method: str, key: str) -> list[float]:
+    runs = results["imagenet"]["figures"]["runs"]
+    return [run[key] for name, run in runs.items() if name.startswith(f"{method} |")]
+
+
+def imagenet(results: Mapping[str, Result]) -> str:
+    """Tabulates the accuracy and the duration of each seed of ddp/imagenet.py."""
+    rows = [["method", "top-1, %", "whole command, s"]]
+    for method, label in IMAGENET_LABELS.items():
+        columns = [_imagenet_values(results, method, key) for key in ("top1", "command_s")]
+        rows.append([label, *(", ".join(f"{each:.1f}" for each in cell) for cell in columns)])
+    return table(rows)
+
+
+def imagenet_headline(results: Mapping[str, Result]) -> str:
+    """Describes the README's figure."""
+    top1, alone, fp16 = (bar["value"] for bar in results["imagenet"]["bars"])
+    reference = fmean(_imagenet_values(results, "reference", "top1"))
+    return paragraph(
+        "timm's unedited ImageNet script trains a small ResNet on 20 classes of Tiny ImageNet, on",
+        "two emulated hosts whose all-reduce takes ten steps. With `lasgd`, the command is",
+        f"**{fp16:.1f} times as fast as with DDP's fp16 hook**, and {alone:.1f} times as fast as",
+        f"on one machine. Over three seeds it reaches {top1:.1f} %, and DDP {reference:.1f} %",
+        "([details](docs/results/users.md#a-resnet-on-a-slow-link)).",
+    )
 
 
 def trainers(results: Mapping[str, Result]) -> str:

@@ -63,11 +63,13 @@ class PaperResults:
         return time_to_reach(100 - top1, errors).divided_by(seconds)
 
 
-def rows(results: PaperResults, clusters: Sequence[Cluster]) -> Iterator[list[str]]:
+def rows(
+    results: PaperResults, clusters: Sequence[Cluster], methods: Mapping[str, str] = METHODS
+) -> Iterator[list[str]]:
     """Yields the head, and for each cluster the methods' accuracies and speedups."""
-    yield ["cluster", *METHODS.values()]
+    yield ["cluster", *methods.values()]
     for cluster in clusters:
-        yield [str(cluster), *(cell(results, method, cluster) for method in METHODS)]
+        yield [str(cluster), *(cell(results, method, cluster) for method in methods)]
 
 
 def cell(results: PaperResults, method: str, cluster: Cluster) -> str:
@@ -80,7 +82,7 @@ def cell(results: PaperResults, method: str, cluster: Cluster) -> str:
     text = f"{fmean(accuracies):.1f} %"
     if len(accuracies) > 1:
         text += f" ({markdown.value_range(accuracies)})"
-    if method == "sync_sgd" or not results.curve("sync_sgd", cluster):
+    if method == results.baseline or not results.curve(results.baseline, cluster):
         return text
     return f"{text}, **{results.speedup(method, cluster)}**"
 

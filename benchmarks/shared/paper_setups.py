@@ -81,8 +81,6 @@ class Cluster:
 
 
 HEADLINE = Cluster(8, 10)
-WITH_FP16 = replace(HEADLINE, gbit=2 * HEADLINE.gbit)
-"""Transfers take as long here as those of fp16 values on the headline's cluster."""
 ONE_MACHINE = Cluster(1, 100)
 SLOW_LINK = Cluster(8, 1)
 CLUSTERS = [

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 
 from lasgd.lab.compare.plan import first_crossing
@@ -13,26 +13,26 @@ from shared.paper_report import PaperResults
 from shared.paper_setups import (
     GOSSIP,
     HEADLINE,
+    LONG_METHODS,
     METHODS,
     ONE_MACHINE,
     SEEDS,
     SINGLE_MACHINE,
-    Cluster,
 )
 from shared.reporting import Result
+
+WITH_DEFAULT = {"lasgd": "`lasgd`", **METHODS}
 
 
 def _paper_results(results: Mapping[str, Result], seeds: tuple[int, ...] = SEEDS) -> PaperResults:
     return PaperResults(results["paper_claim"]["figures"]["runs"], seeds=seeds)
 
 
-def _with_range(
-    results: Mapping[str, Result], method: str, baseline: tuple[str, Cluster] | None = None
-) -> str:
+def _with_range(results: Mapping[str, Result], method: str) -> str:
     """Formats a speedup on the headline's cluster, and its range over the seeds."""
-    overall = _paper_results(results).speedup(method, HEADLINE, baseline)
+    overall = _paper_results(results).speedup(method, HEADLINE)
     papers = [_paper_results(results, (seed,)) for seed in SEEDS]
-    by_seed = [paper.speedup(method, HEADLINE, baseline) for paper in papers]
+    by_seed = [paper.speedup(method, HEADLINE) for paper in papers]
     return f"**{overall} times** ({min(by_seed)} to {max(by_seed)})"
 
 
@@ -52,20 +52,19 @@ def paper_headline(results: Mapping[str, Result]) -> str:
     )
 
 
-def paper_fp16(results: Mapping[str, Result]) -> str:
-    """States what remains of the headline's speedup if synchronous SGD sends half the bytes."""
-    baseline = ("sync_sgd", paper_setups.WITH_FP16)
-    return paragraph(
-        "All of these methods send fp32. If synchronous SGD alone sends fp16, and we assume",
-        "that this costs no accuracy,",
-        f"the plain algorithm is {_with_range(results, 'plain_lasgd', baseline)} as fast",
-        f"({name_seeds(SEEDS)}).",
-    )
+def long_runs(results: Mapping[str, Result], methods: Sequence[str] = (*LONG_METHODS,)) -> str:
+    """Tabulates the accuracy and the speedup of `methods` in the long runs."""
+    runs = results["long_runs"]["figures"]["runs"]
+    long = PaperResults(runs, paper_setups.LONG_EPOCHS, baseline="sync_fp16")
+    rows = [["cluster", *(LONG_METHODS[method] for method in methods)]]
+    for cluster in paper_setups.LONG_CLUSTERS:
+        rows.append([str(cluster), *(paper_report.cell(long, each, cluster) for each in methods)])
+    return table(rows)
 
 
 def paper_clusters(results: Mapping[str, Result]) -> str:
     """Tabulates the accuracy and the speedup of every method on every cluster."""
-    return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS))
+    return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS, WITH_DEFAULT))
 
 
 def paper_delays(results: Mapping[str, Result]) -> str:
@@ -91,24 +90,6 @@ def single_machine(results: Mapping[str, Result]) -> str:
         speedups = [paper.speedup(each, HEADLINE, (optimizer, ONE_MACHINE)) for each in methods]
         rows.append([label, f"{top1:.1f} %", *map(str, speedups)])
     return table(rows)
-
-
-def default_headline(results: Mapping[str, Result]) -> str:
-    """States the speedups of the defaults over the best single machine and over GradientMail."""
-    paper = _paper_results(results, SEEDS[:1])
-    alone = min(paper.speedup("lasgd", HEADLINE, (each, ONE_MACHINE)) for each in SINGLE_MACHINE)
-    runs = results["rival"]["figures"]["runs"]
-    factors = []
-    for task, cluster in itertools.product(rival_results.TASKS, rival_results.CLUSTERS):
-        factors += rival_results.speedups(runs, task, cluster)
-    extremes = f"{min(factors)} to {max(factors)}"
-    return paragraph(
-        f"With our additions, those eight ranks are **{alone} times** as fast as one machine that",
-        f"may use the same optimizer ({name_seeds(SEEDS[:1])}). On emulated links on which an",
-        f"all-reduce takes {rival_results.DELAY} steps, `lasgd` is **{extremes}",
-        "times** as fast as GradientMail, an implementation of Decoupled DiLoCo, if both are tuned",
-        f"({name_seeds(results['rival']['card']['seeds'])}).",
-    )
 
 
 def rival(results: Mapping[str, Result]) -> str:

@@ -32,7 +32,7 @@ def test_the_guide_to_writing_an_algorithm_is_among_them():
 
 @pytest.fixture
 def ordinary_loop(monkeypatch, tmp_path):
-    """Returns the variables that the README's loop needs, for one rank with a smaller budget."""
+    """Returns the variables that the tutorial's loop needs, for one rank with a smaller budget."""
     monkeypatch.delenv("RANK", raising=False)
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     monkeypatch.chdir(tmp_path)
@@ -52,13 +52,13 @@ def ordinary_loop(monkeypatch, tmp_path):
     }
 
 
-def readme_diff() -> Block:
-    [block] = blocks("README.md", "diff")
+def tutorial_diff() -> Block:
+    [block] = blocks("docs/tutorials/training-loop.md", "diff")
     return block
 
 
-def test_the_readmes_diff_turns_an_ordinary_loop_into_one_that_averages(ordinary_loop, tmp_path):
-    block = readme_diff()
+def test_the_tutorials_diff_turns_an_ordinary_loop_into_one_that_averages(ordinary_loop, tmp_path):
+    block = tutorial_diff()
     after = [line[1:] for line in block.text.splitlines() if not line.startswith("-")]
     run(block, "\n".join(after), ordinary_loop)
     assert ordinary_loop["averaging"].runtime.counters.local_steps > 0
@@ -66,12 +66,18 @@ def test_the_readmes_diff_turns_an_ordinary_loop_into_one_that_averages(ordinary
     assert (tmp_path / "model.pt").exists()
 
 
-def test_the_loop_without_the_readmes_diff_is_an_ordinary_one(ordinary_loop):
-    block = readme_diff()
+def test_the_loop_without_the_tutorials_diff_is_an_ordinary_one(ordinary_loop):
+    block = tutorial_diff()
     before = [line[1:] for line in block.text.splitlines() if not line.startswith("+")]
     weight = ordinary_loop["model"][0].weight.clone()
     run(block, "\n".join(before), ordinary_loop)
     assert not torch.equal(weight, ordinary_loop["model"][0].weight)
+
+
+def test_the_readmes_changed_line_names_the_class_that_replaces_pytorchs():
+    [block] = blocks("README.md", "diff")
+    before, after = (line.partition(" = ")[2].partition("(")[0] for line in block.text.splitlines())
+    assert issubclass(eval(after), eval(before))
 
 
 def run(block: Block, code: str, namespace: dict) -> None:

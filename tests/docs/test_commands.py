@@ -136,19 +136,20 @@ def test_a_wrong_option_would_be_noticed():
         check_lasgd(["train", "--condition", "straggle=3:4x"])
 
 
-def test_the_readme_shows_the_two_commands():
+def test_the_readme_is_short_and_shows_the_commands_that_need_no_data():
     shown = [
         shlex.split(command, comments=True)
         for document, _, command in COMMANDS
         if document == "README.md"
     ]
-    assert ["make", "train"] in shown and ["make", "test"] in shown
+    assert all(["make", target] in shown for target in ("compare", "train", "test"))
+    assert len(text_of("README.md").splitlines()) <= 100
 
 
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.smoke
-def test_the_readmes_quick_run_runs(tmp_path):
+def test_the_quick_run_of_the_guide_runs(tmp_path):
     """With fewer samples. `.ci/run` gives it all of them."""
     [command] = [command for _, _, command in COMMANDS if "--samples 4000" in command]
     command = command.replace("4000", "400").replace("runs/first", str(tmp_path / "run"))
@@ -163,5 +164,5 @@ def test_the_readmes_quick_run_runs(tmp_path):
         "model.safetensors",
         "checkpoints",
     ):
-        assert name in text_of("README.md")
+        assert name in text_of("docs/how-to/monitoring.md")
         assert (tmp_path / "run" / name).exists()

@@ -147,7 +147,7 @@ def test_the_final_model_is_dated_by_the_arrival_of_the_final_average(tmp_path):
 
 
 def test_more_replicas_than_memory_holds_are_refused_before_they_are_made(tmp_path, monkeypatch):
-    monkeypatch.setattr(recipe_run, "available_bytes", lambda: 10_000_000)
+    monkeypatch.setattr(recipe_run, "available_memory_bytes", lambda: 10_000_000)
     with pytest.raises(
         ConfigurationError, match=r"1,000 replicas need about 8\.6\d* GB .* 0\.01 GB"
     ):

@@ -331,7 +331,7 @@ def test_independent_replicas_are_not_resumed_from_one_of_them(disks):
 
 def test_a_checkpoint_that_is_larger_than_the_free_memory_is_not_received(disks, monkeypatch):
     raise_any(launch(disks[:1], stop_at=20))
-    monkeypatch.setattr(transfer, "available_bytes", lambda: 100)
+    monkeypatch.setattr(transfer, "available_memory_bytes", lambda: 100)
     _, error = launch(disks[:2])
     assert isinstance(error, lasgd.ConfigurationError) and "Copy it to" in str(error)
 

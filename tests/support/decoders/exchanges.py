@@ -160,7 +160,7 @@ def checkpoint_files() -> Process:
 
     with (
         tempfile.TemporaryDirectory() as folder,
-        mock.patch.object(transfer, "available_bytes", lambda: FREE_BYTES),
+        mock.patch.object(transfer, "available_memory_bytes", lambda: FREE_BYTES),
         mock.patch.object(transfer, "read_checkpoint"),  # which has a target of its own
     ):
         yield process

@@ -263,8 +263,10 @@ def _account_for(transfer: Transfer, is_non_blocking: bool, operation: Operation
 
 def _resize(tensor: Tensor, shape: list[int], site: str) -> Tensor:
     resized = torch.empty(shape, dtype=tensor.dtype, device="cpu")
-    available_bytes = tensor.untyped_storage().nbytes() - tensor.storage_offset() * tensor.itemsize
-    if resized.nbytes <= available_bytes:
+    available_memory_bytes = (
+        tensor.untyped_storage().nbytes() - tensor.storage_offset() * tensor.itemsize
+    )
+    if resized.nbytes <= available_memory_bytes:
         return tensor.as_strided_(shape, resized.stride())
     resized.view(-1)[: tensor.numel()] = memory.on_host(tensor).reshape(-1)
     return tensor.set_(memory.allocate(resized, site))
