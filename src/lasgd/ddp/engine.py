@@ -26,7 +26,7 @@ from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.outer_momentum import Rule, rule_of
+from lasgd.core.update_rule.outer_momentum import MIN_RANKS_FOR_BOOST, Rule, boost_strength, rule_of
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
@@ -193,8 +193,11 @@ def _wait_plan(
     )
     plan = wait_plan(arguments, role, group, RunFiles(()))
     max_momentum = max(0.0, 1 - SGD_STEP_RATIO / len(cluster.nodes))
-    if Rule.SGD in map(rule_of, optimizers) and plan.algorithm.outer_momentum > max_momentum:
-        settings = {"outer_momentum": max_momentum, "boost": plan.algorithm.boost}
+    if Rule.SGD in map(rule_of, optimizers):
+        momentum = min(max_momentum, plan.algorithm.outer_momentum)
+        # Without the boost, even two nodes end less accurate than DDP (benchmarks/ddp/imagenet.py).
+        boost = plan.algorithm.boost and boost_strength("auto", MIN_RANKS_FOR_BOOST, momentum)
+        settings = {"outer_momentum": momentum, "boost": boost}
         plan = replace(plan, algorithm=registry.find("lasgd", settings))
     return replace(plan, warn=report, node_sizes={node[0]: len(node) for node in cluster.nodes})
 

@@ -6,8 +6,7 @@ of the replicas has outer momentum beta. To get the same overall effect, each lo
 with these values:
 
     SGD                  momentum       1 - (1 - momentum) / (1 - beta)
-    SGD with a boost     momentum       0
-                         lr             lr (1 - beta) / (2 (1 - momentum)), which is usually lr
+    SGD with a boost     momentum       1 - 2 (1 - momentum) / (1 - beta), which is usually 0
     Adam, Muon           beta1          at most 0.5; Muon's momentum at most 0.85
                          lr             lr n^(3/8) (1 - beta)
                          weight decay   weight decay / n^(3/8), if it is decoupled from the gradient
@@ -27,8 +26,9 @@ much as the user's momentum alone. If a schedule lowers the user's momentum belo
 optimizers get no momentum and a lower learning rate. An optimizer without momentum is left
 unchanged.
 
-SGD with many ranks: the boost (an extra whitened step of the mean) replaces local momentum, which
-would drive the ranks twice as far apart and delay their response to a boost.
+SGD with a boost: the boost (an extra whitened step of the mean) replaces a local momentum of 0.5,
+which would drive the ranks twice as far apart and delay their response to a boost. Sparse rounds
+have no boost, so fewer than five ranks get that momentum back meanwhile.
 
 Adam divides by the RMS of the gradient, so its step size barely depends on gradient noise. That
 noise mostly cancels in the mean gradient of n ranks, but each rank divides by its own full noise.
@@ -423,8 +423,8 @@ def local_hyperparameters(
     if not outer_momentum or not momentum:
         return {}
     if boost_strength(boost, ranks, outer_momentum):
-        lr_scale = round((1 - MAX_LOCAL_MOMENTUM) * (1 - outer_momentum) / (1 - momentum), 9)
-        return {"momentum": 0.0, "lr": group["lr"] * lr_scale}
+        # The boost takes the place of this much momentum.
+        momentum = round(1 - (1 - momentum) / (1 - MAX_LOCAL_MOMENTUM), 9)
     if momentum < outer_momentum:
         # A schedule has lowered the momentum since the outer momentum was chosen.
         return {"momentum": 0.0, "lr": group["lr"] * (1 - outer_momentum) / (1 - momentum)}

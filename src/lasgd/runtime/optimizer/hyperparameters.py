@@ -20,6 +20,7 @@ from lasgd.common.errors import ConfigurationError
 from lasgd.core.status.weighting import LocalScaling
 from lasgd.core.tensors.flat_layout import memory_key
 from lasgd.core.update_rule.outer_momentum import (
+    MIN_RANKS_FOR_BOOST,
     BoostStrength,
     Hyperparameters,
     Rule,
@@ -252,9 +253,10 @@ class HyperparameterOverride(RuntimeComponent):
     ) -> dict[str, Any]:
         decouples_decay = _decouples_decay(optimizer, group)
         rule = rule_of(optimizer)
-        return local_hyperparameters(
-            group, rule, self._ranks, momentum, decouples_decay, self._boost
-        )
+        scaling = self._scaling()
+        lacks_boost = scaling.is_sparse and scaling.ranks < MIN_RANKS_FOR_BOOST
+        boost = 0.0 if lacks_boost else self._boost
+        return local_hyperparameters(group, rule, scaling.ranks, momentum, decouples_decay, boost)
 
     def _weighted_values(
         self, optimizer: Optimizer, group: Hyperparameters, momentum: float
