@@ -188,7 +188,7 @@ def agree_on_scales(replica: Replica, run_state: SharedRunState) -> Requests:
 
 def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
     """Returns the strength of the boost for the current members of the run."""
-    if run_state.writes.are_recurring:
+    if run_state.writes.are_recurring or run_state.is_boost_delayed:
         return 0.0
     if run_state.membership.some_lack_mean:
         # The boost must be equal on all ranks, and a joining rank lacks its statistics. A strength

@@ -56,6 +56,22 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(
     assert {name: optimizer.param_groups[0][name] for name in users} == before
 
 
+@pytest.mark.parametrize(
+    ("scaling", "momentum"),
+    [
+        (LocalScaling(2), 0.6),
+        (LocalScaling(2, is_boost_delayed=True), 0.8),
+        (LocalScaling(2, is_sparse=True), 0.8),
+        (LocalScaling(8, is_sparse=True), 0.6),
+    ],
+)
+def test_few_ranks_give_up_local_momentum_only_while_they_have_the_boost(scaling, momentum):
+    weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
+    HyperparameterOverride([optimizer], lambda: scaling, outer_momentum=0.5, boost=3.0)
+    reference = stepped(*made(torch.optim.SGD, lr=0.1, momentum=momentum))
+    assert torch.equal(stepped(weight, optimizer), reference)
+
+
 def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
     weight, optimizer = made(torch.optim.AdamW, lr=0.8, weight_decay=0.0)
     # 2 * 0.5: the learning rate stays

@@ -121,7 +121,7 @@ class SharedRunState:
     __slots__ = (
         *PARTS,
         *("budget", "round", "samples", "resumed_samples", "elapsed_s"),
-        *("sample_schedule", "shard_weighting", "_last_outcome"),
+        *("sample_schedule", "shard_weighting", "_last_outcome", "_boost_delay_samples"),
     )
 
     def __init__(
@@ -172,6 +172,7 @@ class SharedRunState:
         """Which rank trains on which samples, if the ranks share a dataset."""
         self.shard_weighting = ShardWeighting() if weights_by_shard else None
         """The ranks' learning rate factors, if they are weighted by shard."""
+        self._boost_delay_samples = 0
 
         self.membership = RunMembership(members or range(world_size))
         self.speeds = speeds or SpeedWeighting(weights_by_speed, has_outer_momentum)
@@ -371,7 +372,17 @@ class SharedRunState:
             )
         ranks = self.speeds.effective_ranks(self.members)
         lr_scale = self.speeds.lr_scale(rank)
-        return LocalScaling(ranks, lr_scale, self.round_format.is_sparse, is_amplified=is_amplified)
+        is_sparse = self.round_format.is_sparse
+        return LocalScaling(ranks, lr_scale, is_sparse, False, is_amplified, self.is_boost_delayed)
+
+    def delay_boost(self, samples: int) -> None:
+        """Postpones the boost until `samples`. All ranks of a fixed group call it at the start."""
+        self._boost_delay_samples = samples
+
+    @property
+    def is_boost_delayed(self) -> bool:
+        """Whether the run has not yet reached the samples of `delay_boost`."""
+        return self.samples < self._boost_delay_samples
 
     # Resuming, joining and membership changes
 

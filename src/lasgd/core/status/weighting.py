@@ -122,6 +122,8 @@ class LocalScaling(NamedTuple):
     """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
     is_amplified: bool = True
     """If False, the run has given up outer momentum, so local steps have their full length."""
+    is_boost_delayed: bool = False
+    """Whether the boost has not begun yet."""
 
 
 class SpeedWeighting:

@@ -82,13 +82,10 @@ class TrainingImages(Dataset[Batch]):
         """Returns the augmented images at `indices`, which are the same on every rank."""
         data = self._data
         seed = augment.derive_seed(augment.AUGMENTATION, self._seed, epoch, indices[0])
-        with augment.seeded_rng(seed):
-            return _load(data, data.train, self._transform(), MAX_CONSECUTIVE_UNREADABLE, indices)
-
-    def _transform(self) -> augment.Transform:
-        data = self._data
         interpolation = data.preprocessing.interpolation
-        return augment.build_transform(data.augmentation, data.image_size, interpolation)
+        transform = augment.build_transform(data.augmentation, data.image_size, interpolation)
+        with augment.seeded_rng(seed):
+            return _load(data, data.train, transform, MAX_CONSECUTIVE_UNREADABLE, indices)
 
 
 def training_loader(data: ImageSplits, seed: int, batch_size: int, workers: int) -> DataLoader[Any]:

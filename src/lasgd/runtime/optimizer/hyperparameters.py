@@ -255,7 +255,7 @@ class HyperparameterOverride(RuntimeComponent):
         rule = rule_of(optimizer)
         scaling = self._scaling()
         lacks_boost = scaling.is_sparse and scaling.ranks < MIN_RANKS_FOR_BOOST
-        boost = 0.0 if lacks_boost else self._boost
+        boost = 0.0 if lacks_boost or scaling.is_boost_delayed else self._boost
         return local_hyperparameters(group, rule, scaling.ranks, momentum, decouples_decay, boost)
 
     def _weighted_values(
