@@ -91,9 +91,4 @@ def __getattr__(name: str) -> Any:
     if name in _LAZY_MODULES:
         require_torch()
         return getattr(importlib.import_module(f"lasgd.{_LAZY_MODULES[name]}"), name)
-    if name == "SharedLoader":
-        raise AttributeError(
-            "lasgd.SharedLoader has been removed. Use a lasgd.ElasticSampler, or give each rank "
-            "its own loader. For batches of varying size, see docs/how-to/data-loading.md"
-        )
     raise AttributeError(f"module 'lasgd' has no attribute {name!r}")

@@ -369,8 +369,3 @@ def test_a_remainder_is_padded_to_two_samples_on_each_rank_of_a_node(remainder, 
         [(batch, samples)] = loader.sampler.load(loader, [((10, 10 + remainder),)], part, 2)
         assert batch.tolist() == [order[position] for position in positions]
         assert samples == remainder
-
-
-def test_a_script_that_uses_the_removed_shared_loader_learns_what_to_do():
-    with pytest.raises(AttributeError, match="has been removed"):
-        lasgd.SharedLoader  # noqa: B018
