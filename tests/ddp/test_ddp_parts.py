@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -115,3 +116,14 @@ def test_a_missing_program_is_reported_in_one_line(tmp_path, program):
     assert done.returncode == 1
     (line,) = done.stderr.splitlines()
     assert "does not exist" in line
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_a_program_without_a_wrapper_is_told_so_and_does_not_load_the_runtime(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text("import sys, torch; assert 'lasgd.runtime.workers' not in sys.modules")
+    command = [sys.executable, "-m", "lasgd.ddp", str(script)]
+    environment = os.environ | {"RANK": "0"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=240)
+    assert done.returncode == 0 and "nothing was averaged" in done.stdout + done.stderr

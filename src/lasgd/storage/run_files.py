@@ -52,7 +52,7 @@ class RunFiles:
             **shared_settings,
         }
 
-    def release(self) -> None:
+    def release(self, reason: str | None = None) -> None:
         """Undoes `open`, because attaching has failed."""
 
     def has_checkpoint(self) -> bool:
@@ -97,7 +97,7 @@ class RecordedRunFiles(RunFiles):
         rank = plan.role.rank_in(plan.group)
         self._recorder.open(plan.group, rank, plan.config.lighthouse or "", self._settings)
 
-    def release(self) -> None:
+    def release(self, reason: str | None = None) -> None:
         """Releases the run folder."""
         self._recorder.release()
 
