@@ -199,7 +199,7 @@ def frozen_base():
     module = mlp(width=2000)
     module[:-1].requires_grad_(False)
     Training(module, steps=12).run()
-    cluster = next(iter(sys.modules["lasgd.ddp.wrapper"]._coordinators.values())).cluster
+    cluster = next(iter(sys.modules["lasgd.ddp.registration"]._coordinators.values())).cluster
     return {"bytes": cluster._group.bytes_sent}
 
 
