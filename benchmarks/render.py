@@ -47,7 +47,7 @@ BLOCKS = {
     "imagenet_headline": ddp_blocks.imagenet_headline,
     "long_runs": research_blocks.long_runs,
     "long_runs_summary": partial(
-        research_blocks.long_runs, methods=("lasgd", "plain_lasgd", "sync_fp16", "osgp_momentum")
+        research_blocks.long_runs, methods=("lasgd", "plain_lasgd", "sync_fp16", "osgp")
     ),
     "optimizer_rules": ablation_tables.optimizer_rules,
     "overhead": user_blocks.overhead,

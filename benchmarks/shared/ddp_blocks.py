@@ -39,7 +39,7 @@ def imagenet_headline(results: Mapping[str, Result]) -> str:
     reference = fmean(_imagenet_values(results, "reference", "top1"))
     return paragraph(
         "timm's unedited ImageNet script trains a small ResNet on 20 classes of Tiny ImageNet, on",
-        "two emulated hosts whose all-reduce takes ten steps. With `lasgd`, the command is",
+        "two emulated hosts. An all-reduce takes as long as ten steps. With `lasgd`, the run is",
         f"**{fp16:.1f} times as fast as with DDP's fp16 hook**, and {alone:.1f} times as fast as",
         f"on one machine. Over three seeds it reaches {top1:.1f} %, and DDP {reference:.1f} %",
         "([details](docs/results/users.md#a-resnet-on-a-slow-link)).",

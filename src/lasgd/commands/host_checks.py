@@ -178,7 +178,8 @@ def _check_hostname() -> DiagnosticResult:
             "torchrun advertises this host as 'localhost', which other hosts cannot use to reach it"
         )
         remedy = (
-            "On several hosts, if you use --rdzv-backend c10d, add --local-addr "
+            "Under torchrun on several hosts, name the network interface in GLOO_SOCKET_IFNAME. "
+            "If you use --rdzv-backend c10d, also add --local-addr "
             f"{external_address()}."
         )
         return DiagnosticResult("host name", detail, remedy)

@@ -210,7 +210,7 @@ class Coordinator:
         elif is_due:
             vote = measurement.favors_averaging()
             if all(self.cluster.wait_gathered("the choice", vote, bool)):
-                self._wait_started(f"{reason}, a large part of an exact step", is_final)
+                self._wait_started(f"{reason}, a large part of a DDP step", is_final)
             elif is_final:
                 self._wait_settled(reduction, f"{reason}, so averaging would save little")
 

@@ -247,7 +247,8 @@ def describe_start(ranks: dict[str, int]) -> str:
     machines = ", ".join(f"{count} on {name}" for name, count in ranks.items())
     return (
         f"starting {total} ranks: {machines}. Most trainers take the batch size per rank, so "
-        f"divide it or the accumulation by {total / own:.3g} to keep the total of {first} alone"
+        f"divide it or the accumulation by {total / own:.3g} if it was tuned on the machine "
+        f"{first} alone"
     )
 
 
