@@ -63,13 +63,11 @@ class PaperResults:
         return time_to_reach(100 - top1, errors).divided_by(seconds)
 
 
-def rows(
-    results: PaperResults, clusters: Sequence[Cluster], methods: Mapping[str, str] = METHODS
-) -> Iterator[list[str]]:
+def rows(results: PaperResults, clusters: Sequence[Cluster]) -> Iterator[list[str]]:
     """Yields the head, and for each cluster the methods' accuracies and speedups."""
-    yield ["cluster", *methods.values()]
+    yield ["cluster", *METHODS.values()]
     for cluster in clusters:
-        yield [str(cluster), *(cell(results, method, cluster) for method in methods)]
+        yield [str(cluster), *(cell(results, method, cluster) for method in METHODS)]
 
 
 def cell(results: PaperResults, method: str, cluster: Cluster) -> str:

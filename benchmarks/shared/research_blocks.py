@@ -21,8 +21,6 @@ from shared.paper_setups import (
 )
 from shared.reporting import Result
 
-WITH_DEFAULT = {"lasgd": "`lasgd`", **METHODS}
-
 
 def _paper_results(results: Mapping[str, Result], seeds: tuple[int, ...] = SEEDS) -> PaperResults:
     return PaperResults(results["paper_claim"]["figures"]["runs"], seeds=seeds)
@@ -64,7 +62,7 @@ def long_runs(results: Mapping[str, Result], methods: Sequence[str] = (*LONG_MET
 
 def paper_clusters(results: Mapping[str, Result]) -> str:
     """Tabulates the accuracy and the speedup of every method on every cluster."""
-    return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS, WITH_DEFAULT))
+    return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS))
 
 
 def paper_delays(results: Mapping[str, Result]) -> str:
