@@ -40,8 +40,9 @@ def imagenet_headline(results: Mapping[str, Result]) -> str:
     return paragraph(
         "timm's unedited ImageNet script trains a small ResNet on 20 classes of Tiny ImageNet, on",
         "two emulated hosts. An all-reduce takes as long as ten steps. With `lasgd`, the run is",
-        f"**{fp16:.1f} times as fast as with DDP's fp16 hook**, and {alone:.1f} times as fast as",
-        f"on one machine. Over three seeds it reaches {top1:.1f} %, and DDP {reference:.1f} %",
+        f"**{alone:.1f} times as fast as on one machine**, which beats every DDP hook that we",
+        f"tried on this link. It is {fp16:.1f} times as fast as the fp16 hook (extrapolated).",
+        f"Over three seeds it reaches {top1:.1f} %, and DDP {reference:.1f} %",
         "([details](docs/results/users.md#a-resnet-on-a-slow-link)).",
     )
 

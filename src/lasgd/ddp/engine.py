@@ -52,7 +52,7 @@ could lose 3 points."""
 BOOST_DELAY_STEPS = 200
 """With SGD on fewer than five nodes, the boost begins after this many steps. Without any boost, a
 ResNet that was trained for 624 steps lost 2 points. With the boost from the first step, a
-fine-tuning run of 156 steps lost as much."""
+fine-tuning run of 156 steps lost as much. Those runs are not stored."""
 IDLE_S = 10.0
 IDLE_STEPS = 4
 """Rounds pause when there was no step for IDLE_S, and for the duration of this many steps."""
@@ -202,7 +202,9 @@ def _wait_plan(
     max_momentum = max(0.0, 1 - SGD_STEP_RATIO / len(cluster.nodes))
     if Rule.SGD in map(rule_of, optimizers):
         momentum = min(max_momentum, plan.algorithm.outer_momentum)
-        boost = plan.algorithm.boost and boost_strength("auto", MIN_RANKS_FOR_BOOST, momentum)
+        boost = 0.0
+        if plan.algorithm.boost:  # "auto" would leave few nodes without it
+            boost = boost_strength("auto", MIN_RANKS_FOR_BOOST, momentum)
         settings = {"outer_momentum": momentum, "boost": boost}
         plan = replace(plan, algorithm=registry.find("lasgd", settings))
     return replace(plan, warn=report, node_sizes={node[0]: len(node) for node in cluster.nodes})

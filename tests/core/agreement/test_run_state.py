@@ -283,3 +283,11 @@ def test_a_run_probes_the_link_once_it_is_no_longer_on_one_host():
     assert run_state.wire == "fp32"
     run_state.set_members([0, 1, 2, 3], False)
     assert run_state.wire == "sparse"
+
+
+@pytest.mark.parametrize(("samples", "is_delayed"), [(0, True), (39, True), (40, False)])
+def test_a_delayed_boost_begins_when_the_run_has_its_samples(samples, is_delayed):
+    run_state = SharedRunState(2, samples=100)
+    run_state.delay_boost(40)
+    run_state.resume(1, samples, 0.0)
+    assert run_state.local_scaling(counters()).is_boost_delayed is is_delayed

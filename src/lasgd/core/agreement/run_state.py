@@ -373,7 +373,13 @@ class SharedRunState:
         ranks = self.speeds.effective_ranks(self.members)
         lr_scale = self.speeds.lr_scale(rank)
         is_sparse = self.round_format.is_sparse
-        return LocalScaling(ranks, lr_scale, is_sparse, False, is_amplified, self.is_boost_delayed)
+        return LocalScaling(
+            ranks,
+            lr_scale,
+            is_sparse,
+            is_amplified=is_amplified,
+            is_boost_delayed=self.is_boost_delayed,
+        )
 
     def delay_boost(self, samples: int) -> None:
         """Postpones the boost until `samples`. All ranks of a fixed group call it at the start."""

@@ -176,8 +176,8 @@ steps, momentum is reapplied before any gradient has responded to it, and runs d
 learning rates (docs/explanation/theory.md)."""
 
 MIN_RANKS_FOR_BOOST = 5
-"""The world size from which `boost="auto"` enables the boost. Fewer ranks match synchronous SGD
-without it."""
+"""The world size from which `boost="auto"` enables the boost. The DDP class also gives it to fewer
+ranks (ddp/engine.py)."""
 
 DEFAULT_BOOST = 3.0
 REFERENCE_MOMENTUM = 0.8

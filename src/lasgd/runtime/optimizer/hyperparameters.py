@@ -254,6 +254,7 @@ class HyperparameterOverride(RuntimeComponent):
         decouples_decay = _decouples_decay(optimizer, group)
         rule = rule_of(optimizer)
         scaling = self._scaling()
+        # Sparse rounds have no boost. Many ranks would drift apart with their momentum back.
         lacks_boost = scaling.is_sparse and scaling.ranks < MIN_RANKS_FOR_BOOST
         boost = 0.0 if lacks_boost or scaling.is_boost_delayed else self._boost
         return local_hyperparameters(group, rule, scaling.ranks, momentum, decouples_decay, boost)
