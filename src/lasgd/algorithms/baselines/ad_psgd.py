@@ -27,21 +27,18 @@ import random
 from dataclasses import dataclass
 from enum import IntEnum
 
-from lasgd.algorithms.baselines import topology
+from lasgd.algorithms.baselines import osgp, topology
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import (
-    ComputeGradient,
     MessageChannel,
     Receive,
     Requests,
     Send,
-    StepOptimizer,
     StopResponse,
-    WaitGossipEnd,
     WaitNextGossip,
 )
 from lasgd.core.model.replica import Replica
-from lasgd.core.subroutines import WeightedMean, final_average
+from lasgd.core.subroutines import WeightedMean
 
 
 @dataclass(frozen=True)
@@ -62,17 +59,8 @@ class GossipHandshakeTag(IntEnum):
     DONE = 3  # an active rank will send no more requests
 
 
-def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
-    """Takes local steps without blocking, and applies the pending corrections after each step."""
-    replica.hand_over_all()
-    while run_state.end is None:
-        yield ComputeGradient()
-        yield StepOptimizer()
-        replica.merge()
-        replica.hand_over()
-    # The final average must include the correction of the last exchange.
-    yield WaitGossipEnd()
-    yield from final_average(replica, run_state)
+compute = osgp.compute
+"""Takes local steps without blocking, and applies the pending corrections after each step."""
 
 
 def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:

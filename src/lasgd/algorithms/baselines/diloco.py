@@ -56,8 +56,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     if run_state.round:
         # The run is resumed from replicas that may differ, but theta must be equal on all ranks.
         outcome = yield AllReduceMean(replica.snapshot(fragment))
-        replica.final.adopt(fragment, outcome)
-        replica.final.apply()
+        replica.overwrite(fragment, outcome)
     theta = replica.snapshot(fragment).values.clone()
     velocity = theta.clone().zero_()
     yield StepOptimizer()
@@ -77,6 +76,5 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
                 # Buffers take no outer step. They have no gradient, and the first forward pass has
                 # made them differ between the ranks' theta.
                 theta[-sent.buffers :] = outcome.values[-sent.buffers :]
-            replica.final.adopt(fragment, AllReduceResult(theta))
-            replica.final.apply()
+            replica.overwrite(fragment, AllReduceResult(theta))
         steps = run_state.local_steps_between_rounds

@@ -28,5 +28,4 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
         outcome = yield AllReduceMean(sent)
         run_state.agree(outcome)
         # No step was taken during the round, so the mean can simply overwrite the model.
-        replica.final.adopt(fragment, outcome)
-        replica.final.apply()
+        replica.overwrite(fragment, outcome)

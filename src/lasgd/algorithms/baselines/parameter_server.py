@@ -79,8 +79,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         replica.counters.count_exchange()
         server_model = message.values
         version = message.tag
-        replica.final.adopt(fragment, AllReduceResult(server_model))
-        replica.final.apply()
+        replica.overwrite(fragment, AllReduceResult(server_model))
         steps = run_state.local_steps_between_rounds
     yield WaitGossipEnd()
     yield from final_average(replica, run_state)

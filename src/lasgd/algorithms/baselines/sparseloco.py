@@ -83,8 +83,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     if run_state.round:
         # The run is resumed from replicas that may differ, but theta must be equal on all ranks.
         outcome = yield AllReduceMean(replica.snapshot(fragment))
-        replica.final.adopt(fragment, outcome)
-        replica.final.apply()
+        replica.overwrite(fragment, outcome)
     x = replica.snapshot(fragment)
     theta = x.values.clone()
     e = x.values.clone().zero_()
@@ -110,8 +109,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
         healthy = {message.source: message.values for message in messages if message.weight}
         if healthy:
             codec.outer_step(theta, healthy, settings.outer_lr)
-            replica.final.adopt(fragment, AllReduceResult(theta))
-            replica.final.apply()
+            replica.overwrite(fragment, AllReduceResult(theta))
         replica.counters.count_exchange()
         steps = run_state.local_steps_between_rounds
 

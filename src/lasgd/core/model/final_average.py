@@ -81,7 +81,7 @@ class FinalAverage:
     def adopt(self, fragment: ModelFragment, outcome: AllReduceResult | FailedResponse) -> None:
         """Stores a round's mean for `apply`. A failure changes nothing.
 
-        Local steps since the snapshot are discarded, so this also suits blocking algorithms.
+        Local steps since the snapshot are discarded.
         """
         if isinstance(outcome, FailedResponse) or outcome.values is None:
             return

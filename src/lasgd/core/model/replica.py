@@ -466,6 +466,15 @@ class Replica:
 
     # Direct access, on the training thread
 
+    def overwrite(self, fragment: ModelFragment, outcome: Outcome) -> None:
+        """Replaces a fragment of the model with `outcome`, unless that is a failure.
+
+        It discards the local steps since the snapshot, so it suits algorithms that block. Call it
+        on the training thread.
+        """
+        self.final.adopt(fragment, outcome)
+        self.final.apply()
+
     def parameters(self, flat: Tensor | None = None) -> Tensor:
         """Returns a flat copy of the averaged tensors, in `flat` or else on the CPU."""
         if flat is None:
