@@ -88,7 +88,7 @@ def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, na
 def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
     first, _ = run("slow_rank")
     assert_averaged(first, run("plain", None)[0])
-    expected = r"lasgd: 200 steps took .* would have added about 12\d.\d ms; rank 1 set the pace"
+    expected = r"lasgd: 200 steps took .* not wait about 12\d.\d ms .* Rank 1 was the slowest"
     assert re.match(expected, first.output.splitlines()[-1])
 
 
@@ -161,7 +161,7 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
     [
         ("skipped_step", "continuing as exact DDP.*skipped an optimizer step"),
         ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
-        ("exact_beside_another_wrapper", "all were exact"),
+        ("exact_beside_another_wrapper", "All were exact"),
     ],
 )
 def test_ranks_that_must_not_be_averaged_end_with_equal_weights(run, name, message):

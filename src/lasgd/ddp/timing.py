@@ -90,18 +90,18 @@ class Summary:
         """Returns the summary as one line. There must have been at least one step."""
         step = format_duration((self._end_s - self._begin_s) / self.steps)
         all_reduce = format_duration(self._all_reduce_s / self.steps)
-        cost = f"all were exact, with an all-reduce of about {all_reduce}"
+        cost = f"All were exact, and their all-reduce took about {all_reduce}."
         if self.averaged_steps:
             cost = (
-                f"{self.averaged_steps:,} were averaged, to each of which DDP's all-reduce would "
-                f"have added about {all_reduce}"
+                f"{self.averaged_steps:,} were averaged in the background, so they did not wait "
+                f"about {all_reduce} each for DDP's all-reduce."
             )
-        pace = "no single rank set the pace"
+        pace = "No rank was consistently the slowest."
         for leader, *followers in nodes:
             count = self._last_arrivals[leader]
             if count > 2 / 3 * self._compared:
                 pace = (
-                    f"{'the node of ' if followers else ''}rank {leader} set the pace (it was last "
-                    f"in {count:,} of {self._compared:,} compared backward passes)"
+                    f"{'The node of rank' if followers else 'Rank'} {leader} was the slowest in "
+                    f"{count:,} of {self._compared:,} compared backward passes."
                 )
-        return f"{self.steps:,} steps took {step} each, including pauses; {cost}; {pace}"
+        return f"{self.steps:,} steps took {step} each, including pauses. {cost} {pace}"
