@@ -44,7 +44,7 @@ HELP = (
 USAGE = "Usage: lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
 MIN_TIMEOUT_S = 5.0
 
-_DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "wait", "renew_invitation")
+_DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "wait", "timeout", "renew_invitation")
 _INVITATION_OPTIONS = ("join", "renew_invitation", *vars(LighthouseOptions()))
 _FLAGS = ("-h", "-m", "--module", "--keep-backend", "--allow-differences", "--renew-invitation")
 _FLAGS += ("--elastic", "--verbose", "--help")

@@ -160,6 +160,7 @@ def test_every_truncation_and_every_changed_character_is_noticed():
         ("run --timeout 1 train.py", "a number of seconds from 5 on"),
         ("run --hosts a,,b train.py", "names with commas"),
         ("run --hosts a,b --elastic train.py", "cannot be combined with --hosts"),
+        ("run --elastic --timeout 9 train.py", "cannot be combined with --timeout"),
         ("run --hosts a,b --machines 3 train.py", "cannot be combined with --machines"),
         ("run -m torch.distributed.run train.py", "Remove torchrun"),
     ],
