@@ -298,7 +298,7 @@ def test_without_root_the_reason_says_so(monkeypatch):
 def test_too_many_ranks_are_a_reason(monkeypatch):
     monkeypatch.setattr(network_namespaces, "IS_LINUX", True)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert "64 ranks at most" in str(namespaces_unavailable_reason(world_size=65))
+    assert "64 ranks at most" in str(namespaces_unavailable_reason([Link(1e6, 1e6)] * 65))
 
 
 def test_off_linux_the_reason_says_so(monkeypatch):

@@ -66,7 +66,7 @@ _PACKAGES = {"nft": "nftables", "wirefilter": "vde-wirefilter"}
 _probes = itertools.count()
 
 
-def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 1) -> str | None:
+def namespaces_unavailable_reason(links: Sequence[Link] = ()) -> str | None:
     """Returns why this machine cannot emulate `links` with network namespaces, or None if it can.
 
     The check creates and removes a trial namespace, which takes about 50 ms.
@@ -75,7 +75,7 @@ def namespaces_unavailable_reason(links: Sequence[Link] = (), world_size: int = 
         return f"network namespaces exist on Linux only, and this is {NAME}"
     if os.geteuid() != 0:
         return "network namespaces need root"
-    if max(world_size, len(links)) > MAX_RANKS:
+    if len(links) > MAX_RANKS:
         return f"network namespaces support {MAX_RANKS} ranks at most"
     try:
         for tool in ("ip", "tc"):

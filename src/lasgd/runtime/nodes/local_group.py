@@ -77,9 +77,9 @@ class MultiGpuNode:
         self.rank = ranks[self.local_rank]
         return ranks
 
-    def wait_first(self, topic: str, value: Any, timeout_s: float = MAX_TIMEOUT_S) -> Any:
+    def wait_first(self, topic: str, value: Any) -> Any:
         """Returns the JSON-serializable `value` of local rank 0. See `wait_gathered`."""
-        return self.wait_gathered(topic, value, timeout_s)[0]
+        return self.wait_gathered(topic, value)[0]
 
     def wait_gathered(self, topic: str, value: Any, timeout_s: float = MAX_TIMEOUT_S) -> list[Any]:
         """Returns the JSON-serializable `value` of every rank of the node.
