@@ -15,14 +15,15 @@ from portable_processes import LIKE_MACOS, python, wait_gone
 pytestmark = pytest.mark.processes
 
 RECEIVER = """
-import signal, time
+import multiprocessing, signal
 from lasgd.system import signals
 for signum in (signal.SIGINT, signal.SIGTERM):
     signal.signal(signum, {handler})
 {prepare}
+reader, writer = multiprocessing.Pipe()
 print("ready")
 while True:
-    time.sleep(0.02)
+    reader.poll(0.02)  # as a DataLoader waits for its workers
 """
 PRINTS = "lambda signum, frame: print('got', signum)"
 

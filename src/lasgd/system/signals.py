@@ -8,6 +8,7 @@ signal, which is what `subprocess` reports on the other systems.
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import functools
 import os
@@ -85,9 +86,15 @@ def receive_signals() -> None:
             signum = STOP_SIGNALS[semaphores.wait_any()]
             if signum == signal.SIGINT and _is_sigint_held.is_set():
                 continue
-            if signal.getsignal(signum) is signal.SIG_DFL:
+            handler = signal.getsignal(signum)
+            if handler is signal.SIG_DFL:
                 die_of(signum)
-            signal.raise_signal(signum)  # Python runs the handler in the main thread
+            if handler is signal.default_int_handler:
+                signal.raise_signal(signum)  # which also ends a sleep of the main thread
+            else:
+                # A real SIGINT would make a DataLoader that waits for its workers raise
+                # InterruptedError, even though the handler lets the program continue.
+                _thread.interrupt_main(signum)
 
     threading.Thread(target=raise_received, name="lasgd-signals", daemon=True).start()
 
