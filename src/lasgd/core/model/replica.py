@@ -182,16 +182,11 @@ class Replica:
             return self._create_input(entry.views, momentum, exponents, has_update)
 
     @torch.no_grad()
-    def snapshot(
-        self,
-        fragment: ModelFragment,
-        momentum: float = 0.0,
-        exponents: Mapping[str, int] | None = None,
-    ) -> AllReduceInput:
+    def snapshot(self, fragment: ModelFragment) -> AllReduceInput:
         """Returns the snapshot s = x + r of a fragment, reading x from the model itself.
 
         Call it on the training thread, unless x has been released (`FinalAverage.release`). The
-        final average and the blocking baselines use it. The arguments are as in `snapshot_of_copy`.
+        final average and the blocking baselines use it. It is valid until the next snapshot.
         """
         entry = self.store.states[fragment.index]
         if not self.store.is_released:
@@ -203,7 +198,7 @@ class Replica:
                 self.fences.after_communicator_access()
             if not self.is_recovering:
                 self.recovery.check_snapshot(entry, self.store.peak(entry.views.sent))
-            return self._create_input(entry.views, momentum, exponents, has_update=True)
+            return self._create_input(entry.views, momentum=0.0, exponents=None, has_update=True)
 
     def empty_contribution(self) -> AllReduceInput:
         """Returns an input without elements, for rounds that send only the status header."""
