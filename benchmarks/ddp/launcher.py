@@ -86,8 +86,9 @@ def time_start(folder: Path) -> dict:
 def check_capture(folder: Path) -> dict:
     _, control = watch_run(True, folder / "torchrun")
     _, own = watch_run(False, folder / "lasgd")
-    # Attempts to connect directly remain unanswered.
-    others = f"not port {PORT} and not tcp[tcpflags] == tcp-syn"
+    # Attempts to connect directly remain unanswered. The emulated switch has no address, and its
+    # kernel driver announces multicast groups.
+    others = f"not port {PORT} and not src 0.0.0.0 and not tcp[tcpflags] == tcp-syn"
     listing = subprocess.check_output(["tcpdump", "-Zroot", "-nr", own, others], text=True)
     secret = SECRET["LASGD_SECRET"]
     texts = (MARKER, secret.encode(), bytes.fromhex(secret), b"controlled", b"desktop")

@@ -35,7 +35,8 @@ def test_linux_resumes_the_sparse_run_that_windows_has_hosted(tmp_path):
 
 def test_a_ddp_program_is_averaged_between_linux_and_windows(tmp_path):
     outcome = benchmark.train(tmp_path, ("Linux", "Windows"), ["ddp_program.py", "--epochs=1"])
-    assert all(result["loss"] < 1 for result in outcome["results"])
+    loss_of_ddp = 1.27  # with LASGD_DDP=exact, which is deterministic
+    assert max(result["loss"] for result in outcome["results"]) < 1.02 * loss_of_ddp
 
 
 def test_lasgd_train_finds_the_same_images_on_both_systems_and_ends_identical(tmp_path):

@@ -69,9 +69,11 @@ note(
     progress=averaging.progress,
     moments=digest(moments),
 )
-note(weights=digest(module.parameters()), random=torch.rand(()).item())
+note(weights=digest(module.parameters()))
 
-for x, y, indices in averaging.batches(loader):
+for step, (x, y, indices) in enumerate(averaging.batches(loader)):
+    if step == 0:  # random numbers differ between the ranks only inside the loop
+        note(random=torch.rand(()).item())
     loss = (model(x) - y).square().mean()
     loss.backward()
     optimizer.step()
