@@ -17,6 +17,7 @@ pytestmark = pytest.mark.processes
 RECEIVER = """
 import multiprocessing, signal
 from lasgd.system import signals
+received = []
 for signum in (signal.SIGINT, signal.SIGTERM):
     signal.signal(signum, {handler})
 {prepare}
@@ -24,8 +25,10 @@ reader, writer = multiprocessing.Pipe()
 print("ready")
 while True:
     reader.poll(0.02)  # as a DataLoader waits for its workers
+    while received:
+        print("got", received.pop(0))
 """
-PRINTS = "lambda signum, frame: print('got', signum)"
+RECORDS = "lambda signum, frame: received.append(signum)"
 
 FAMILY = """
 import os, subprocess, sys, time
@@ -52,7 +55,7 @@ def family_of(program) -> list[int]:
 
 
 def test_a_handler_gets_each_stop_signal_and_the_process_lives_on(tmp_path):
-    code = RECEIVER.format(handler=PRINTS, prepare="signals.receive_signals()")
+    code = RECEIVER.format(handler=RECORDS, prepare="signals.receive_signals()")
     with python(code, tmp_path) as program:
         program.wait_printed("ready")
         expected = []
