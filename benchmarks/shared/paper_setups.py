@@ -50,6 +50,12 @@ ADDITIONS = {
     "lasgd": "+ boost (the default)",
 }
 """Each of these methods has the additions of those before it."""
+CAUSES = {
+    "lasgd": "the default",
+    "half_lr": "with half the learning rate",
+    "free_cpu": "with rounds that cost no CPU time",
+}
+"""These variants show why the default loses accuracy in short runs on 32 ranks."""
 SINGLE_MACHINE = {
     "sync_sgd": "SGD",
     "outer_momentum": "SGD with outer momentum",
@@ -83,6 +89,7 @@ class Cluster:
 HEADLINE = Cluster(8, 10)
 ONE_MACHINE = Cluster(1, 100)
 SLOW_LINK = Cluster(8, 1)
+MANY_RANKS = Cluster(32, 10)
 CLUSTERS = [
     Cluster(ranks, gbit, has_straggler)
     for ranks in (8, 32)

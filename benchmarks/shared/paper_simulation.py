@@ -39,11 +39,14 @@ LATENCY_S = 25e-6
 OUTER_MOMENTUM = 0.8
 """What `lasgd.attach` derives from a momentum of 0.9."""
 
+_DEFAULT = ({"outer_momentum": OUTER_MOMENTUM, "boost": DEFAULT_BOOST}, "auto")
 _VARIANTS = {
     "fragments": ({}, "fp32"),
     "outer_momentum": ({"outer_momentum": OUTER_MOMENTUM}, "fp32"),
     "compression": ({"outer_momentum": OUTER_MOMENTUM}, "auto"),
-    "lasgd": ({"outer_momentum": OUTER_MOMENTUM, "boost": DEFAULT_BOOST}, "auto"),
+    "lasgd": _DEFAULT,
+    "half_lr": _DEFAULT,
+    "free_cpu": _DEFAULT,
 }
 """The settings and the wire format of the methods that are variants of `lasgd`."""
 _ALGORITHMS = {"sync_fp16": "sync_sgd", "osgp_momentum": "osgp"}
@@ -157,7 +160,7 @@ def _simulate(
         wire=wire,
         adapts_steps="outer_momentum" in settings,
         buckets=DDPOverlapModel(scale * buckets.first_bytes, scale * buckets.other_bytes),
-        cpu_cost=_cpu_cost(scale),
+        cpu_cost=CpuCost() if setup.method == "free_cpu" else _cpu_cost(scale),
     )
     with without_push_sum_contention(name):
         return train_timed(simulation, loops)
