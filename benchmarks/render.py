@@ -51,6 +51,7 @@ BLOCKS = {
     ),
     "optimizer_rules": ablation_tables.optimizer_rules,
     "overhead": user_blocks.overhead,
+    "paper_causes": research_blocks.paper_causes,
     "paper_clusters": research_blocks.paper_clusters,
     "paper_delays": research_blocks.paper_delays,
     "paper_headline": research_blocks.paper_headline,

@@ -63,11 +63,13 @@ class PaperResults:
         return time_to_reach(100 - top1, errors).divided_by(seconds)
 
 
-def rows(results: PaperResults, clusters: Sequence[Cluster]) -> Iterator[list[str]]:
-    """Yields the head, and for each cluster the methods' accuracies and speedups."""
-    yield ["cluster", *METHODS.values()]
+def rows(
+    results: PaperResults, clusters: Sequence[Cluster], methods: Mapping[str, str] = METHODS
+) -> Iterator[list[str]]:
+    """Yields the head with the labels of `methods`, and each cluster's accuracies and speedups."""
+    yield ["cluster", *methods.values()]
     for cluster in clusters:
-        yield [str(cluster), *(cell(results, method, cluster) for method in METHODS)]
+        yield [str(cluster), *(cell(results, method, cluster) for method in methods)]
 
 
 def cell(results: PaperResults, method: str, cluster: Cluster) -> str:

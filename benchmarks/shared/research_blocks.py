@@ -54,15 +54,20 @@ def long_runs(results: Mapping[str, Result], methods: Sequence[str] = (*LONG_MET
     """Tabulates the accuracy and the speedup of `methods` in the long runs."""
     runs = results["long_runs"]["figures"]["runs"]
     long = PaperResults(runs, paper_setups.LONG_EPOCHS, baseline="sync_fp16")
-    rows = [["cluster", *(LONG_METHODS[method] for method in methods)]]
-    for cluster in paper_setups.LONG_CLUSTERS:
-        rows.append([str(cluster), *(paper_report.cell(long, each, cluster) for each in methods)])
-    return table(rows)
+    labels = {method: LONG_METHODS[method] for method in methods}
+    return table(paper_report.rows(long, paper_setups.LONG_CLUSTERS, labels))
 
 
 def paper_clusters(results: Mapping[str, Result]) -> str:
     """Tabulates the accuracy and the speedup of every method on every cluster."""
-    return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS))
+    methods = {"lasgd": "`lasgd`", **METHODS}
+    return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS, methods))
+
+
+def paper_causes(results: Mapping[str, Result]) -> str:
+    """Tabulates the variants of the default on 32 ranks."""
+    clusters = [paper_setups.MANY_RANKS]
+    return table(paper_report.rows(_paper_results(results), clusters, paper_setups.CAUSES))
 
 
 def paper_delays(results: Mapping[str, Result]) -> str:
