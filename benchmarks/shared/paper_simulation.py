@@ -40,6 +40,7 @@ OUTER_MOMENTUM = 0.8
 """What `lasgd.attach` derives from a momentum of 0.9."""
 
 _DEFAULT = ({"outer_momentum": OUTER_MOMENTUM, "boost": DEFAULT_BOOST}, "auto")
+"""What we ship. Its variant `half_lr` gets the lower learning rate from paper_claim.py."""
 _VARIANTS = {
     "fragments": ({}, "fp32"),
     "outer_momentum": ({"outer_momentum": OUTER_MOMENTUM}, "fp32"),

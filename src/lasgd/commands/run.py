@@ -76,7 +76,10 @@ class RunOptions:
     allow_differences: Annotated[bool, _DDP] = False
     """Start even if the machines have different scripts or arguments."""
     timeout: Annotated[float, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = 60.0
-    """Seconds after which an unresponsive machine counts as lost. Set it on the first machine."""
+    """Seconds after which an unresponsive machine counts as lost. Set it on the first machine.
+
+    With --elastic, neither this option nor its environment variable may be set.
+    """
     wait: Annotated[float, _DDP] = 900.0
     """Seconds to wait for the other machines at the start."""
     renew_invitation: Annotated[bool, _DDP] = False
