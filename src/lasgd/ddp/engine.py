@@ -26,7 +26,7 @@ from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.outer_momentum import MIN_RANKS_FOR_BOOST, Rule, boost_strength, rule_of
+from lasgd.core.update_rule.outer_momentum import Rule, rule_of
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
@@ -49,10 +49,6 @@ short runs.
 Source: K. Chen, Q. Huo, blockwise model-update filtering (ICASSP 2016), whose limit is 1 - 1 / n.
 Their rounds block, whereas lasgd's averages arrive late. With a ratio of 0.8, a fine-tuning run
 could lose 3 points."""
-BOOST_DELAY_STEPS = 200
-"""With SGD on fewer than five nodes, the boost begins after this many steps. Without any boost, a
-ResNet that was trained for 624 steps lost 2 points. With the boost from the first step, a
-fine-tuning run of 156 steps lost as much. Those runs are not stored."""
 IDLE_S = 10.0
 IDLE_STEPS = 4
 """Rounds pause when there was no step for IDLE_S, and for the duration of this many steps."""
@@ -95,9 +91,6 @@ class Engine:
             expects_backward=lambda: any(each.expects_pass for each in reductions),
         )
         self._context = workers.context
-        if len(cluster.nodes) < MIN_RANKS_FOR_BOOST:
-            # A step of a node counts as one sample.
-            self._context.run_state.delay_boost(BOOST_DELAY_STEPS * len(cluster.nodes))
         self._passes_since_step = 0
         self._stepped = threading.Condition()
         self._stepped_s = time.perf_counter()
@@ -202,10 +195,7 @@ def _wait_plan(
     max_momentum = max(0.0, 1 - SGD_STEP_RATIO / len(cluster.nodes))
     if Rule.SGD in map(rule_of, optimizers):
         momentum = min(max_momentum, plan.algorithm.outer_momentum)
-        boost = 0.0
-        if plan.algorithm.boost:  # "auto" would leave few nodes without it
-            boost = boost_strength("auto", MIN_RANKS_FOR_BOOST, momentum)
-        settings = {"outer_momentum": momentum, "boost": boost}
+        settings = {"outer_momentum": momentum, "boost": 0.0}
         plan = replace(plan, algorithm=registry.find("lasgd", settings))
     return replace(plan, warn=report, node_sizes={node[0]: len(node) for node in cluster.nodes})
 

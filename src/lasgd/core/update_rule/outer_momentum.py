@@ -176,8 +176,7 @@ steps, momentum is reapplied before any gradient has responded to it, and runs d
 learning rates (docs/explanation/theory.md)."""
 
 MIN_RANKS_FOR_BOOST = 5
-"""The world size from which `boost="auto"` enables the boost. The DDP class also gives it to fewer
-ranks (ddp/engine.py)."""
+"""The world size from which `boost="auto"` enables the boost."""
 
 DEFAULT_BOOST = 3.0
 REFERENCE_MOMENTUM = 0.8
