@@ -62,8 +62,7 @@ class AveragingConfig:
     """
 
     algorithm_settings: Mapping[str, Any] | None = None
-    """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco" or
-    {"boost": 0}."""
+    """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco"."""
     wire: str = "auto"
     """The format in which "lasgd" sends averages, such as "fp32", "int8" or "sparse". "auto" adapts
     the format to the speed of the link. `WIRE_FORMATS` in core/collectives/codecs.py lists them
@@ -73,7 +72,8 @@ class AveragingConfig:
     means 4, or 1 for a tiny model without outer momentum."""
     steps_per_round: float | Literal["auto"] = "auto"
     """The minimum number of local steps of the fastest ranks between two rounds. Rounds are at most
-    30 s apart. "auto" means 1, and for "lasgd" up to 3 if rounds take CPU time from training."""
+    30 s apart. "auto" means 1, and for "lasgd" 0.5 to 3, by the CPU time of a round and the
+    number of ranks."""
     averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
     """Where to keep the averaging buffers of a GPU model: "device" or "host". They take about three
     times the memory of the parameters. The default is LASGD_AVERAGES_ON, or else "auto", which uses

@@ -27,7 +27,7 @@ weighted corrections of a round sum to zero, so they do not move the mean of the
     w_i     rank i's weight: its relative speed   `sent.weight`
 
 Only the abstract of the paper is available to us, so the rule above is our reading of it. The
-weights, outer momentum, the boost, compression, external writes and recovery are our additions.
+weights, outer momentum, compression, external writes and recovery are our additions.
 Each is described below where it is used, and in detail in docs/explanation/algorithms.md.
 """
 
@@ -48,49 +48,30 @@ from lasgd.core.collectives.requests import (
 )
 from lasgd.core.model.replica import Replica
 from lasgd.core.subroutines import background_final_average, weighted_by_speed
-from lasgd.core.update_rule.outer_momentum import BoostStrength, boost_strength
-
-MAX_BOOST = 10
 
 
 @dataclass(frozen=True)
 class AlgorithmSettings:
     """The settings of LASGD.
 
-    Both settings move the mean, equally on all ranks:
-
-    - Outer momentum adds beta (m - m') to the correction. It replaces most of the local momentum,
-      which would amplify one rank's noise before it is averaged. Source: J. Wang, V. Tantia,
-      N. Ballas, M. Rabbat, "SlowMo", arXiv 1910.00643 (2020).
-    - The boost adds kappa whitened(m - m') to both m and m' before the correction. Whitening
-      equalizes the singular values of a weight matrix's update, so the boost lengthens the step of
-      the mean in the directions in which it has moved little
-      (core/update_rule/boost_preconditioner.py).
-
-    The defaults give the plain update rule. `lasgd.attach` derives other values from the optimizer:
-    it splits a momentum of 0.9 into 0.8 outer and 0.5 local momentum, and from five ranks on it
-    replaces the local momentum of SGD with the boost.
+    Outer momentum adds beta (m - m') to the correction. It replaces most of the local momentum,
+    which would amplify one rank's noise before it is averaged. Source: J. Wang, V. Tantia,
+    N. Ballas, M. Rabbat, "SlowMo", arXiv 1910.00643 (2020).
     """
 
-    outer_momentum: float = 0.0  # beta, 0 to below 1
-    boost: BoostStrength = 0.0  # kappa, 0 to MAX_BOOST, or "auto" to follow the number of ranks
+    outer_momentum: float | None = None
+    """Beta, from 0 to below 1. By default, each parameter has the beta that the update rule derives
+    from its optimizer (core/update_rule/hyperparameters.py), or 0 if steps are not adapted."""
 
     def __post_init__(self) -> None:
-        if not 0 <= self.outer_momentum < 1:
-            raise ConfigurationError(
-                f"outer_momentum should be from 0 to below 1, got {self.outer_momentum!r}"
-            )
-        is_in_range = isinstance(self.boost, int | float) and 0 <= self.boost <= MAX_BOOST
-        if self.boost != "auto" and not is_in_range:
-            raise ConfigurationError(
-                f"boost should be 'auto' or a number from 0 to {MAX_BOOST}, got {self.boost!r}"
-            )
+        beta = self.outer_momentum
+        if beta is not None and not (isinstance(beta, int | float) and 0 <= beta < 1):
+            raise ConfigurationError(f"outer_momentum should be from 0 to below 1, got {beta!r}")
 
     @property
     def keeps_mean(self) -> bool:
-        """Whether replicas must store the previous mean m', for outer momentum or the boost."""
-        # Without outer momentum, "auto" means no boost.
-        return self.outer_momentum > 0 or self.boost not in (0, "auto")
+        """Whether these settings make replicas store the previous mean m'."""
+        return bool(self.outer_momentum)
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:
@@ -135,7 +116,7 @@ def average_fragment(
     """Runs one round on the next fragment: snapshot, average and correct."""
     fragment = replica.next_fragment()
 
-    # Outer momentum would also amplify the masks or clamps that a script keeps applying.
+    # Each transfer of the leader's weights discards the outer momentum, so frequent ones end it.
     momentum = 0.0 if run_state.writes.are_recurring else settings.outer_momentum
 
     # This does not wait for a new copy, so a straggler delays no round. It sends an older copy or
@@ -145,12 +126,12 @@ def average_fragment(
     sent = replica.snapshot_of_copy(fragment, momentum, exponents)
     sent = weighted_by_speed(sent, replica, run_state)
     # With outer momentum, sparse rounds discard the fraction `decay` of the unsent progress.
-    if any(beta for _, beta in sent.momenta):
+    if sent.momenta:
         sent = replace(sent, decay=run_state.round_format.decay)
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
-    # sent. A sparse round has no boost, and multiplies the update of m by a gain of at least
-    # 1 / (1 - beta) instead of adding outer momentum (core/collectives/compressed_all_reduce.py).
+    # sent. A sparse round multiplies the update of m by the gain 1 / (1 - beta) instead of adding
+    # outer momentum (core/collectives/compressed_all_reduce.py).
     outcome = yield AllReduceMean(sent)
     if isinstance(outcome, FailedResponse):
         # Nothing is lost, because the local steps are still in x_i. The next WaitNextRound either
@@ -163,14 +144,7 @@ def average_fragment(
 
     # r_i <- r_i + (m - s_i) + beta / p (m - m'), where p is `updating_share`: the fraction of the
     # contributing ranks that sent an update. Only they add that term, so its mean has beta.
-    replica.correct(
-        fragment,
-        sent,
-        outcome,
-        momentum=momentum,
-        boost=_current_boost(run_state, settings),
-        updating_share=run_state.round_format.updating_share,
-    )
+    replica.correct(fragment, sent, outcome, updating_share=run_state.round_format.updating_share)
 
     # After a script has written to x_i, as by loading weights, all ranks take the leader's values
     # (core/model/external_writes.py).
@@ -184,15 +158,3 @@ def agree_on_scales(replica: Replica, run_state: SharedRunState) -> Requests:
     run_state.agree(outcome)
     if not isinstance(outcome, FailedResponse):
         run_state.scales.record(outcome.values, replica.layout.slot_names)
-
-
-def _current_boost(run_state: SharedRunState, settings: AlgorithmSettings) -> float:
-    """Returns the strength of the boost for the current members of the run."""
-    if run_state.writes.are_recurring or run_state.is_boost_delayed:
-        return 0.0
-    if run_state.membership.some_lack_mean:
-        # The boost must be equal on all ranks, and a joining rank lacks its statistics. A strength
-        # of 0 resets them everywhere, so they need not be transferred.
-        return 0.0
-    ranks = run_state.speeds.effective_ranks(run_state.members)
-    return boost_strength(settings.boost, ranks, settings.outer_momentum)

@@ -29,11 +29,13 @@ from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.core import subroutines
 from lasgd.core.collectives.controller import MIN_SPARSE_ELEMENTS
 from lasgd.core.collectives.requests import Requests
-from lasgd.core.update_rule.outer_momentum import MAX_LOCAL_MOMENTUM, MIN_FRAGMENTS, BoostStrength
+from lasgd.core.update_rule.hyperparameters import MAX_LOCAL_MOMENTUM
 
 CoroutineFactory = Callable[..., Requests]
 """Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are
 already bound."""
+
+DEFAULT_FRAGMENTS = 4
 
 MAX_MOMENTUM_GAIN = 40.0
 """The maximum factor by which local and outer momentum together may amplify a gradient. Momentum
@@ -64,7 +66,7 @@ class Algorithm:
     error back."""
     supports_outer_momentum: bool = False
     """True if some of the optimizer's momentum can be converted to outer momentum
-    (core/update_rule/outer_momentum.py)."""
+    (core/update_rule/hyperparameters.py)."""
     supports_uneven_steps: bool = True
     """True if a rank may take fewer local steps than the others and still finish with them."""
     must_run_after_leaving: bool = True
@@ -79,15 +81,18 @@ class Algorithm:
     """True if ranks exchange updates point-to-point, and all-reduce only the header and the final
     average."""
 
-    def fragments(self, requested: int | Literal["auto"], elements: int) -> int:
+    def fragments(
+        self, requested: int | Literal["auto"], elements: int, adapts_steps: bool = False
+    ) -> int:
         """Returns the number of fragments for a model with `elements` averaged values."""
         if not self.supports_fragments:
             return 1
         if requested != "auto":
             return requested
-        # Fragments save memory and make sparse rounds cheaper. A tiny model needs neither.
-        if self.keeps_mean or elements >= MIN_SPARSE_ELEMENTS:
-            return MIN_FRAGMENTS
+        # Fragments save memory, make sparse rounds cheaper, and keep outer momentum stable. A tiny
+        # model without outer momentum needs none of that.
+        if adapts_steps or self.keeps_mean or elements >= MIN_SPARSE_ELEMENTS:
+            return DEFAULT_FRAGMENTS
         return 1
 
     def steps_per_round(self, requested: float | Literal["auto"]) -> float | Literal["auto"]:
@@ -120,7 +125,7 @@ class Algorithm:
         produces, is always allowed.
         """
         outer = self.outer_momentum
-        if not MAX_LOCAL_MOMENTUM < momentum < 1 or outer == 0:
+        if not MAX_LOCAL_MOMENTUM < momentum < 1 or not outer:
             return
         gain = 1 / ((1 - momentum) * (1 - outer))
         if gain > MAX_MOMENTUM_GAIN:
@@ -133,21 +138,15 @@ class Algorithm:
 
     @property
     def keeps_mean(self) -> bool:
-        """True if replicas must store the latest mean, for outer momentum or the boost."""
+        """True if replicas must store the latest mean, for a configured outer momentum."""
         return getattr(self.settings, "keeps_mean", False)
 
     @property
-    def outer_momentum(self) -> float:
-        """The momentum that corrections apply to the mean of the replicas."""
-        if not self.keeps_mean:
-            # DiLoCo has a setting of the same name, but applies it in its own outer step.
-            return 0.0
-        return self.settings.outer_momentum
-
-    @property
-    def boost(self) -> BoostStrength:
-        """The configured strength of the boost (see lasgd.py); 0 if there is none."""
-        return getattr(self.settings, "boost", 0.0)
+    def outer_momentum(self) -> float | None:
+        """The configured momentum of LASGD's corrections, or None if it is left to the rule."""
+        # DiLoCo has a setting of the same name, but applies it in its own outer step.
+        is_lasgd = isinstance(self.settings, lasgd.AlgorithmSettings)
+        return self.settings.outer_momentum if is_lasgd else None
 
     @property
     def is_synchronous(self) -> bool:
@@ -188,7 +187,7 @@ _ALGORITHMS = {
             must_run_after_leaving=False,
         ),
         Algorithm(
-            # As in the paper: the whole model in fp32, without outer momentum or the boost.
+            # As in the paper: the whole model in fp32, without outer momentum.
             "plain_lasgd",
             lasgd.compute,
             partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),

@@ -88,8 +88,8 @@ def attach(
             accumulation. It may differ between ranks.
         algorithm: "lasgd", or another algorithm in docs/reference/baselines.md.
         adapt_steps: If True, use the hyperparameters that you would use with DDP. The local
-            learning rate and momentum, the outer momentum and the boost are derived from them. If
-            False, ranks use your values unchanged.
+            learning rate, momentum and weight decay, and the outer momentum, are derived from them
+            (docs/how-to/optimizers.md). If False, ranks use your values unchanged.
         weighting: How much each rank's data counts if ranks have their own data. With "samples", a
             faster rank's data counts more. With "shard", all ranks count equally, as with DDP. The
             default is "samples", with a warning if the speeds of such ranks differ

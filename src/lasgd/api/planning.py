@@ -3,37 +3,30 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+import logging
+from collections.abc import Mapping
 from dataclasses import asdict, replace
-from typing import Any, Literal
+from functools import partial
+from typing import Any
 
-from lasgd.algorithms import registry
-from lasgd.common.protocol import PROTOCOL_VERSION, Amount, decode, decode_all, encode
+from lasgd.common.protocol import PROTOCOL_VERSION, decode, decode_all, encode
+from lasgd.common.rank_state_file import detail_level
 from lasgd.common.torch_distributed import gloo_build
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.config import check_budget
 from lasgd.core.status.rank_counters import SHARED_STATISTICS
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.outer_momentum import (
-    MIN_FRAGMENTS,
-    check_momentum,
-    default_outer_settings,
-    groups_with_rules,
-    has_low_precision,
-    with_precisions,
-)
+from lasgd.core.update_rule.families import VARIABLE, family_of
 from lasgd.runtime.membership.initial_sync import wait_initial_sync
 from lasgd.runtime.nodes.role import Role
+from lasgd.runtime.optimizer.override import has_low_precision
 from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
 from lasgd.runtime.run_plan import RunArguments, RunPlan
 from lasgd.storage.run_files import RunFiles
 
-_Adaptation = tuple[dict[str, Amount | Literal["auto"]], list[bool]]
-"""The derived settings of the algorithm, and `RunPlan.low_precision`."""
-
 
 def wait_plan(arguments: RunArguments, role: Role, group: RankGroup, files: RunFiles) -> RunPlan:
-    """Decides which tensors are averaged, and with which outer momentum. Collective."""
+    """Decides which tensors are averaged, and whether steps are adapted. Collective."""
     batch_size = role.wait_batch_size(arguments.batch_size)
     algorithm = arguments.algorithm
     # Only lasgd without multi-GPU nodes can add parameters later. Otherwise the layout has all
@@ -48,22 +41,18 @@ def wait_plan(arguments: RunArguments, role: Role, group: RankGroup, files: RunF
     if not adapts_steps:
         momenta = [param_group.get("momentum", 0.0) for param_group in arguments.param_groups]
         algorithm.check_momentum(max(momenta, default=0))
-    adaptation = None
-    if role.is_member:
-        adaptation = _wait_adaptation(arguments, group, layout, adapts_steps)
-    derived, low_precision = role.wait_first("momentum", adaptation)
-    if adapts_steps:
-        given = arguments.config.algorithm_settings or {}
-        algorithm = registry.find(algorithm.name, {**derived, **given})
+    low_precision = _wait_precisions(arguments, group) if role.is_member else None
+    low_precision = role.wait_first("precisions", low_precision)
 
     return RunPlan(
-        **vars(replace(arguments, algorithm=algorithm, batch_size=batch_size)),
+        **vars(replace(arguments, batch_size=batch_size)),
         role=role,
         group=group,
         layout=layout,
         adapts_steps=adapts_steps,
         low_precision=low_precision,
         warn=files.warn,
+        inform=partial(logging.getLogger("lasgd.hyperparameters").log, detail_level()),
         has_other_saver=files.is_recorded,
     )
 
@@ -74,6 +63,9 @@ def shared_settings(plan: RunPlan) -> dict[str, Any]:
     algorithm_settings = {}
     if plan.algorithm.settings is not None:
         algorithm_settings = asdict(plan.algorithm.settings)
+    families = []
+    if plan.adapt_steps and plan.algorithm.supports_outer_momentum:
+        families = [family_of(optimizer).name for optimizer in plan.optimizers]
     return {
         "samples": plan.samples,
         "seconds": plan.seconds,
@@ -86,6 +78,7 @@ def shared_settings(plan: RunPlan) -> dict[str, Any]:
         "transport": config.transport if isinstance(config.transport, str) else "custom",
         "algorithm_settings": algorithm_settings,
         "adapt_steps": plan.adapt_steps,
+        f"the optimizer families ({VARIABLE}, lasgd_family)": families,
         **(config.must_match or {}),
         "weighting": plan.weighting,
     }
@@ -129,10 +122,8 @@ def wait_synchronized(plan: RunPlan, files: RunFiles) -> Mapping[int, int]:
     return batch_sizes
 
 
-def _wait_adaptation(
-    arguments: RunArguments, group: RankGroup, layout: FlatLayout, adapts_steps: bool
-) -> _Adaptation:
-    """Returns the run's outer momentum and boost, and the low-precision flags. Collective."""
+def _wait_precisions(arguments: RunArguments, group: RankGroup) -> list[bool]:
+    """Returns `RunPlan.low_precision`. Collective."""
     own = [has_low_precision(param_group) for param_group in arguments.param_groups]
     timeout_s = arguments.config.start_timeout_s
 
@@ -144,30 +135,7 @@ def _wait_adaptation(
 
     rows = group.wait_retrying(exchange, timeout_s)
     low_precision = [any(column) for column in itertools.zip_longest(*rows)]
-    settings = {}
-    if adapts_steps:
-        settings = _derive_settings(arguments, group.planned_world_size, layout, low_precision)
-    # A joining rank has derived other values, from another world size or from a later point of a
-    # schedule, and takes the values of the initial members instead.
-    if initial := group.rendezvous.share_startup_value("outer", encode([settings, low_precision])):
-        return decode(initial, "the lighthouse", "the outer momentum", schema=_Adaptation)
-    return settings, low_precision
-
-
-def _derive_settings(
-    arguments: RunArguments, world_size: int, layout: FlatLayout, low_precision: Sequence[bool]
-) -> dict[str, Any]:
-    """Returns the outer momentum and the boost that suit the optimizers.
-
-    Raises ConfigurationError if the combination of local and outer momentum is unstable.
-    """
-    param_groups = with_precisions(groups_with_rules(arguments.optimizers), low_precision)
-    given = arguments.config.algorithm_settings
-    fragments = len(layout.cut(MIN_FRAGMENTS))
-    if fragments == MIN_FRAGMENTS:  # a very small model has fewer than outer momentum needs
-        fragments = arguments.config.fragments
-    settings = default_outer_settings(param_groups, world_size, fragments, given)
-    algorithm = registry.find(arguments.algorithm.name, settings)
-    if "outer_momentum" in (given or {}):  # otherwise it is limited per parameter group
-        check_momentum(param_groups, algorithm.outer_momentum)
-    return asdict(algorithm.settings)
+    # A joining rank takes the values of the initial members.
+    if initial := group.rendezvous.share_startup_value("precisions", encode(low_precision)):
+        return decode(initial, "the lighthouse", "the precisions", schema=list[bool])
+    return low_precision

@@ -5,7 +5,7 @@ Real and simulated ranks run the same code. Each entry imports only from the ent
     subroutines    the final average, and other coroutines that several algorithms use
     model/         one rank's replica of the model: snapshots, corrections and merges
     agreement/     the progress, members and schedule that all ranks share
-    update_rule/   outer momentum, the boost and the local hyperparameters
+    update_rule/   the local hyperparameters and the outer momentum
     status/        what every rank reports in each round, and the ranks' weights in the mean
     samples/       which rank trains on which samples
     collectives/   what an algorithm can request, and how an all-reduce is compressed

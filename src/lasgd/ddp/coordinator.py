@@ -27,7 +27,7 @@ from lasgd.ddp.engine import Engine, find_unsupported
 from lasgd.ddp.lockstep import Lockstep, Status
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import format_duration, report
-from lasgd.ddp.optimizers import WarmUp
+from lasgd.ddp.optimizers import CollectiveWatch, WarmUp
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import MAX_PASSES, Measurement, Summary
 from lasgd.runtime.membership.broadcast import digest
@@ -75,10 +75,12 @@ class Coordinator:
         self._has_new_optimizer = False
         self._said = ""
         self._warm_up = WarmUp()
+        self._collectives = CollectiveWatch()
         # These global hooks enclose an engine's hooks, which change the learning rate too.
         uncompiled: Any = torch.compiler.disable
         self._step_hooks = (
             register_optimizer_step_pre_hook(uncompiled(self._warm_up.before_step)),
+            register_optimizer_step_pre_hook(uncompiled(self._collectives.before_step)),
             register_optimizer_step_post_hook(uncompiled(self._on_step)),
         )
 
@@ -146,6 +148,7 @@ class Coordinator:
 
     def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._warm_up.after_step()
+        self._collectives.after_step(optimizer)
         self._summary.add_step(self._engine is not None)
         if self._engine and optimizer not in self._stepped and optimizer not in self._optimizers:
             self._has_new_optimizer |= self._is_wrapped(optimizer)
@@ -166,6 +169,7 @@ class Coordinator:
         if not self._engine:
             return Status("pass", lr=lr)
         problem = _NEW_OPTIMIZER if self._has_new_optimizer else self._engine.check_pass()
+        problem = problem or self._collectives.find(self._optimizers)
         steps = sum(self._stepped.get(optimizer, 0) for optimizer in self._optimizers)
         return Status("pass", problem, lr, steps, self._engine.sampler.pop())
 
@@ -237,22 +241,32 @@ class Coordinator:
             trained = self._reductions
         parameters = [parameter for each in trained for parameter in each.parameters]
         obstacle = max(reduction.find_obstacle() for reduction in trained)
-        if reason != _FORCED:
-            obstacle = obstacle or optimizers.find_unmeasured(found)
         if optimizers.find_mismatch(parameters, found):  # some may be left from earlier trainings
             found = optimizers.optimizers_of(parameters, self._stepped)
         mismatch = optimizers.find_mismatch(parameters, found)
-        obstacle = obstacle or find_unsupported(trained, found)
+        obstacle = obstacle or find_unsupported(trained, found) or self._collectives.find(found)
+        named = optimizers.name_families(found)
+        if reason != _FORCED and not named[1]:
+            obstacle = obstacle or optimizers.find_unknown(found)
+        # Only an exact step shows whether a class of the program communicates.
+        unseen = [each for each in found if each not in self._stepped]
+        must_wait = not is_final and not all(map(optimizers.has_known_step, unseen))
 
-        own = (obstacle, mismatch, has_scaler)
-        rows = self.cluster.wait_gathered("the program", own, tuple[str, str, bool])
+        own = (obstacle, mismatch, has_scaler, must_wait, named)
+        schema = tuple[str, str, bool, bool, tuple[str, str]]
+        *columns, all_named = zip(
+            *self.cluster.wait_gathered("the program", own, schema), strict=True
+        )
         # The maximum is empty or False only if it is so on all ranks.
-        obstacle, mismatch, self.has_scaler = map(max, zip(*rows, strict=True))
+        obstacle, mismatch, self.has_scaler, must_wait = map(max, columns)
+        if not mismatch:
+            optimizers.check_families(all_named)
         if obstacle or (mismatch and is_final):
             self._use_exact(obstacle or mismatch)
-        elif not mismatch:  # otherwise the next steps may show which optimizers are in use
-            self._wait_averaging(trained, found)
+        # Otherwise the next steps may show which optimizers are in use.
+        elif not mismatch and not must_wait:
             self._say(f"averaging in the background, because {reason}")
+            self._wait_averaging(trained, found)
 
     def _wait_averaging(self, trained: list[Reduction], found: list[Optimizer]) -> None:
         for reduction in trained:

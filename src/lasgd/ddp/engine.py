@@ -26,7 +26,6 @@ from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.outer_momentum import Rule, rule_of
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
@@ -42,13 +41,6 @@ from lasgd.system.tcp import limit_sending_rate
 
 MAX_PASSES_PER_STEP = 256
 """With more passes per optimizer step, the program probably updates its weights by hand."""
-SGD_STEP_RATIO = 1.4
-"""With n nodes, SGD's outer momentum is at most 1 - SGD_STEP_RATIO / n. A local step is then the
-fraction SGD_STEP_RATIO / n of DDP's step. More momentum would only delay the updates, which harms
-short runs.
-Source: K. Chen, Q. Huo, blockwise model-update filtering (ICASSP 2016), whose limit is 1 - 1 / n.
-Their rounds block, whereas lasgd's averages arrive late. With a ratio of 0.8, a fine-tuning run
-could lose 3 points."""
 IDLE_S = 10.0
 IDLE_STEPS = 4
 """Rounds pause when there was no step for IDLE_S, and for the duration of this many steps."""
@@ -192,12 +184,8 @@ def _wait_plan(
         config=config,
     )
     plan = wait_plan(arguments, role, group, RunFiles(()))
-    max_momentum = max(0.0, 1 - SGD_STEP_RATIO / len(cluster.nodes))
-    if Rule.SGD in map(rule_of, optimizers):
-        momentum = min(max_momentum, plan.algorithm.outer_momentum)
-        settings = {"outer_momentum": momentum, "boost": 0.0}
-        plan = replace(plan, algorithm=registry.find("lasgd", settings))
-    return replace(plan, warn=report, node_sizes={node[0]: len(node) for node in cluster.nodes})
+    node_sizes = {node[0]: len(node) for node in cluster.nodes}
+    return replace(plan, warn=report, inform=report, node_sizes=node_sizes)
 
 
 class LinkShare:

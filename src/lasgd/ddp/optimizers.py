@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -15,8 +15,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.core.update_rule.outer_momentum import Rule, rule_of
-from lasgd.runtime.optimizer.step_hooks import clear_state, optimizer_parameters
+from lasgd.common.errors import ConfigurationError
+from lasgd.common.torch_distributed import count_default_collectives
+from lasgd.core.update_rule import families
+from lasgd.runtime.optimizer.override import is_from_torch
+from lasgd.runtime.optimizer.step_hooks import clear_state, optimizer_parameters, wrap_closure
 
 WARM_UP_STEPS = 10
 
@@ -78,11 +81,75 @@ def optimizers_of(parameters: Sequence[Tensor], candidates: Iterable[Optimizer])
     return sorted(found, key=found.__getitem__)
 
 
-def find_unmeasured(optimizers: Iterable[Optimizer]) -> str:
-    """Describes an optimizer with which averaging may not reach DDP's quality, or returns ""."""
+class CollectiveWatch:
+    """Finds the optimizers that communicate in `step`, and therefore expect equal replicas.
+
+    It sees only the collectives of the default process group.
+    """
+
+    def __init__(self) -> None:
+        self._communicating = weakref.WeakSet[Optimizer]()
+        self._count = 0  # of the collectives that are not the optimizer's
+
+    def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        """Begins to count. A closure has the program's own collectives, which do not count."""
+        if is_from_torch(optimizer):
+            return None
+        self._count = count_default_collectives()
+        return wrap_closure(args, kwargs, self._run_closure)
+
+    def _run_closure(self, closure: Callable[[], Any]) -> Any:
+        before = count_default_collectives()
+        loss = closure()
+        self._count += count_default_collectives() - before
+        return loss
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Records whether the step has run a collective."""
+        if not is_from_torch(optimizer) and count_default_collectives() > self._count:
+            self._communicating.add(optimizer)
+
+    def find(self, optimizers: Iterable[Optimizer]) -> str:
+        """Describes one of the `optimizers` that has communicated, or returns ""."""
+        for optimizer in optimizers:
+            if optimizer in self._communicating:
+                return f"the optimizer {type(optimizer).__name__} communicates in its step"
+        return ""
+
+
+def has_known_step(optimizer: Optimizer) -> bool:
+    """Returns whether an optimizer's own class is listed, and so known not to communicate."""
+    return is_from_torch(optimizer) or families.class_name(type(optimizer)) in families.CLASSES
+
+
+def name_families(optimizers: Iterable[Optimizer]) -> tuple[str, str]:
+    """Returns the names of the optimizers' families, and why they are invalid or else ""."""
+    try:
+        found = list(map(families.find_family, optimizers))
+    except ConfigurationError as error:
+        return "", str(error)
+    return ", ".join(family.name if family else "none" for family in found), ""
+
+
+def check_families(rows: Sequence[tuple[str, str]]) -> None:
+    """Raises ConfigurationError unless the `name_families` of all ranks are valid and equal."""
+    for rank, (_, error) in enumerate(rows):
+        if error:
+            raise ConfigurationError(f"rank {rank}: {error}")
+    for rank, (names, _) in enumerate(rows):
+        if names != rows[0][0]:
+            raise ConfigurationError(
+                f"ranks disagree on the optimizer families: rank 0 has {rows[0][0]}, and rank "
+                f"{rank} has {names}. Give {families.VARIABLE} and lasgd_family the same values "
+                "on all machines"
+            )
+
+
+def find_unknown(optimizers: Iterable[Optimizer]) -> str:
+    """Describes an optimizer that has no family, or returns ""."""
     for optimizer in optimizers:
-        if rule_of(optimizer) is Rule.UNCHANGED:
-            return f"lasgd has no measured rule for the optimizer {type(optimizer).__name__}"
+        if families.find_family(optimizer) is None:
+            return families.describe_missing(optimizer)
     return ""
 
 

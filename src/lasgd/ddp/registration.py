@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.common.errors import ConfigurationError, PeerError
+from lasgd.core.update_rule.families import read_variable
 from lasgd.ddp.coordinator import Coordinator
 from lasgd.ddp.handshake import Handshake
 from lasgd.ddp.machines import Cluster
@@ -29,6 +30,7 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Re
 
     Returns None if lasgd cannot connect the ranks. Raises ConfigurationError and PeerError.
     """
+    read_variable()  # a misspelled family is refused now, even if the run will stay exact
     tensors = list(wrapper._module_parameters)
     if arguments.get("broadcast_buffers") is not False:
         tensors += wrapper.modules_buffers

@@ -112,9 +112,6 @@ class TrainSettings(BaseModel):
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
     """Outer momentum, applied to the averaged model. Default: derived from --momentum (lasgd), 0.9
     (diloco)."""
-    boost: Annotated[float, Field(ge=0, le=10)] | None = None
-    """Amplification of lasgd's outer update in directions with small updates. Default: 3 with 5 or
-    more ranks."""
     pull: Annotated[float, Field(gt=0, le=1)] | None = None
     """Fraction by which replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's
     center (0.9 / ranks)."""
@@ -153,7 +150,7 @@ class TrainSettings(BaseModel):
     """Peak learning rate; 0.01 by default with --pretrained. A warmup is followed by cosine decay
     to zero."""
     momentum: Annotated[float, Field(ge=0, lt=1)] = 0.9
-    """SGD momentum. lasgd splits it into local and outer momentum: 0.9 becomes 0.5 and 0.8."""
+    """SGD momentum. lasgd splits it into local and outer momentum, and prints the result."""
     weight_decay: Annotated[float, Field(ge=0)] = 5e-4
     """Weight decay of SGD."""
     decay_biases: bool = True
@@ -270,7 +267,6 @@ _ALGORITHM_SPECIFIC = (
     "top_k",
     "error_decay",
     "outer_momentum",
-    "boost",
     "pull",
     "anchor_momentum",
     "synchronous_fraction",

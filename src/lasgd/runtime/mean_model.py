@@ -105,7 +105,7 @@ class MeanModelProvider:
 
     def _may_hold_other_weights(self) -> bool:
         """Returns whether the script may have swapped in weights, which must not be averaged."""
-        is_unwatched = self._run_state.writes.are_recurring
+        is_unwatched = self._run_state.writes.are_recurring or self._replica.writes.are_recurring
         may_differ = is_unwatched or bool(self._write_monitor.changed_parameters())
         return self._role.is_alone and may_differ
 

@@ -45,8 +45,7 @@ class RunArguments:
 class RunPlan(RunArguments):
     """What this rank trains, with whom, and how.
 
-    `algorithm` has the settings on which the ranks have agreed, and on a multi-GPU node,
-    `batch_size` is the sum over the node's ranks.
+    On a multi-GPU node, `batch_size` is the sum over the node's ranks.
     """
 
     role: Role
@@ -58,6 +57,8 @@ class RunPlan(RunArguments):
     """For each parameter group, whether it has 16 bits on any initial rank."""
     warn: Callable[[str], None]
     """Receives the problems that do not end the run. Any thread may call it."""
+    inform: Callable[[str], None]
+    """Receives the description of the update rule."""
     has_other_saver: bool
     """Whether a recorder saves the final model, even if the leader is lost."""
     node_sizes: Mapping[int, int] | None = None
@@ -67,4 +68,4 @@ class RunPlan(RunArguments):
     @property
     def fragments(self) -> int:
         """The requested number of fragments. A model with few rows may yield fewer fragments."""
-        return self.algorithm.fragments(self.config.fragments, self.layout.size)
+        return self.algorithm.fragments(self.config.fragments, self.layout.size, self.adapts_steps)

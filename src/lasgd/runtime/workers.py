@@ -6,16 +6,13 @@ It also decides whether a GPU model's averaging buffers are on the GPU or offloa
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
-from torch import Tensor
 
 from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, format_count
-from lasgd.common.rank_state_file import detail_level
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.agreement.timeouts import THREAD_TIMEOUT_S
 from lasgd.core.model.fragment_store import estimate_device_bytes
@@ -25,6 +22,7 @@ from lasgd.core.status.health import WARM_UP_STEPS
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.status.weighting import SizeWeighting
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.runtime.data.shared_samples import SharedData
 from lasgd.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.runtime.engine.communicator import Communicator
@@ -43,10 +41,13 @@ from lasgd.runtime.monitoring.round_warnings import UnlikeDataWarning
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.runtime.monitoring.watchdogs import ParentWatchdog
 from lasgd.runtime.optimizer.drift_correction import DriftCorrection
-from lasgd.runtime.optimizer.hyperparameters import HyperparameterOverride, is_from_torch
+from lasgd.runtime.optimizer.override import HyperparameterOverride, is_from_torch
 from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
 from lasgd.runtime.optimizer.step_hooks import clear_state
 from lasgd.runtime.run_plan import RunPlan
+
+DESCRIBED_STEPS = (100, 1000, 10_000, 100_000)
+"""After these steps, the update rule is described again, for the measured rounds."""
 
 MAX_USE = 0.75
 """The fraction of the GPU's memory that the process may use, including the averaging buffers. The
@@ -118,8 +119,9 @@ class RankWorkers:
         if plan.adapts_steps:
             self._create_override()
         self._create_optimizer_probes()
-        if self._has_peers and not plan.node_sizes:  # these concern arguments of `attach`
-            self._log_hyperparameters()
+        self._description = ""
+        self._describe_rule(Conditions(plan.group.world_size, plan.group.world_size))
+        if self._has_peers and not plan.node_sizes:  # it concerns an argument of `attach`
             self._create_drift_correction()
 
     # Construction
@@ -135,9 +137,7 @@ class RankWorkers:
             may_merge=lambda pending: self.sync.may_merge(pending),
             tensors_in_use=tensors_in_use,
             on_mean=lambda views, get_mean: self._on_mean(views, get_mean),
-            momentum_limit=self._momentum_limit,
-            extra_gain=self._extra_gain,
-            lr_scale=lambda: self.sync.local_scaling().lr_scale,
+            lr_scale=lambda: self.sync.conditions().lr_scale,
             training_stage=self._training_stage,
         )
         replica = _create_replica(
@@ -251,17 +251,19 @@ class RankWorkers:
 
     def _create_override(self) -> None:
         plan = self._plan
-        parameters = plan.role.module.named_parameters()
-        self.override = HyperparameterOverride(
+        self.override = override = HyperparameterOverride(
             self.optimizers,
-            self.sync.local_scaling,
+            self.sync.conditions,
             plan.algorithm.outer_momentum,
-            plan.algorithm.boost,
-            limits_momentum="outer_momentum" not in (plan.config.algorithm_settings or {}),
+            on_clipping=self.context.counters.record_clipping,
+            parameters=dict(plan.role.module.named_parameters(remove_duplicate=False)),
+            local=plan.layout.local,
             low_precision=plan.low_precision,
-            local=[parameter for name, parameter in parameters if name in plan.layout.local],
         )
-        self.components.append(self.override)
+        self.components.append(override)
+        self._replica.set_outer_momentum(
+            lambda averaged: override.outer_momentum_of(plan.role.trained_tensor(averaged))
+        )
 
     def _create_optimizer_probes(self) -> None:
         """Checks how each custom optimizer changes the parameters."""
@@ -284,27 +286,24 @@ class RankWorkers:
             round_format = self.context.run_state.round_format
             self._on_mean = UnlikeDataWarning(self._replica, round_format, self.warn).add
 
-    def _log_hyperparameters(self) -> None:
-        group = self._plan.group
-        if group.rank == group.members[0] and self._plan.role.is_member:
-            logger = logging.getLogger("lasgd.hyperparameters")
-            logger.log(detail_level(), self._describe_hyperparameters())
-
-    def _describe_hyperparameters(self) -> str:
-        algorithm = self._plan.algorithm
-        ranks = format_count(self._plan.group.world_size, "rank")
-        start = f"{algorithm.name} on {ranks}: each rank steps"
+    def _describe_rule(self, conditions: Conditions) -> None:
+        """Tells the user what the update rule does under `conditions`, unless that is no news."""
+        plan = self._plan
+        group = plan.group
+        if not self._has_peers or not plan.role.is_member or group.rank != group.members[0]:
+            return
         if self.override is None:
-            return (
-                f"{start} with your hyperparameters, and the outer momentum is "
-                f"{algorithm.outer_momentum:g}"
+            momentum = plan.algorithm.outer_momentum or 0
+            steps = f"with your hyperparameters, and the outer momentum is {momentum:g}"
+        else:
+            steps = self.override.describe(conditions)
+        if steps != self._description:
+            self._description = steps
+            rounds = "sparse" if conditions.is_sparse else "dense"
+            plan.inform(
+                f"with {rounds} rounds and a cycle of {conditions.cycle_steps:.2g} steps, each of "
+                f"{format_count(group.world_size, 'replica')} steps {steps}"
             )
-        groups = []
-        for optimizer in self.optimizers:
-            for index in range(len(optimizer.param_groups)):
-                groups.append(self.override.describe(optimizer, index))
-        description = f"{start} {'; '.join(dict.fromkeys(groups))}"
-        return f"{description}. Pass adapt_steps=False to use your values unchanged"
 
     # Called by the runtime
 
@@ -327,6 +326,8 @@ class RankWorkers:
         # The algorithm applies the pending corrections, and hands over the next fragments.
         self.steps.step_done(time.perf_counter(), skipped)
         self.write_monitor.step_done()
+        if self.context.counters.local_steps in DESCRIBED_STEPS:
+            self._describe_rule(self.sync.conditions())
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects and joins the threads. The errors of other ranks quote `reason`."""
@@ -384,14 +385,6 @@ class RankWorkers:
         for optimizer in self.optimizers:
             clear_state(optimizer)
 
-    def _momentum_limit(self, parameter: Tensor) -> float:
-        if self.override is None:
-            return math.inf
-        return self.override.outer_momentum_of(self._plan.role.trained_tensor(parameter))
-
-    def _extra_gain(self) -> float:
-        return 1.0 if self.override is None else self.override.extra_gain()
-
     def _training_stage(self) -> tuple[int, int]:
         trained_parameters = sum(len(optimizer.state) for optimizer in self.optimizers)
         return trained_parameters, min(self.context.counters.local_steps, WARM_UP_STEPS)
@@ -413,7 +406,6 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
         members=plan.group.members,
         weights_by_speed=can_weight and not is_by_shard,
         weights_by_shard=can_weight and is_by_shard,
-        has_outer_momentum=plan.algorithm.outer_momentum > 0,
         speeds=SizeWeighting(plan.node_sizes) if plan.node_sizes else None,
     )
 

@@ -19,6 +19,7 @@ from lasgd.core.collectives.codecs import Codec, find_codec
 from lasgd.core.collectives.controller import CommunicationController
 from lasgd.core.status.header import RankStatusField, flags_by_rank, is_requested, previous_round_s
 from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.core.update_rule.hyperparameters import choose_round_steps, unsent_decay
 
 INITIAL_ROUND_INTERVAL_S = 0.05
 """The seconds between rounds until some rank has measured its step time."""
@@ -26,17 +27,6 @@ INITIAL_ROUND_INTERVAL_S = 0.05
 MAX_ROUND_INTERVAL_S = 30.0
 """The maximum seconds between rounds, unless one local step takes longer. Lost ranks, stop requests
 and the end of the run are only detected in rounds."""
-
-CPU_SHARE = 0.025
-MAX_AUTO_STEPS = 3.0
-"""With `steps_per_round="auto"`, rounds are so far apart that the communicator takes CPU_SHARE of
-the time, but at most MAX_AUTO_STEPS local steps apart. The transport and the step boundary take
-about as much time again. More steps would cost too much loss
-(docs/design/0090-cost-of-averaging.md)."""
-PACE_RAMP_STEPS = 200
-"""With "auto", the limit on the steps between rounds begins at 1, and grows by 1 in this many local
-steps. Weights change fastest at the start, and a short run cannot make up for too few rounds
-then."""
 
 
 class RoundPace:
@@ -56,16 +46,11 @@ class RoundPace:
         self.pause_s = 0.0
         """The minimum pause in seconds between the end of the latest round and the next round."""
 
-    def adapt_to_cost(self, round_cpu_steps: float, local_steps: float) -> None:
-        """Chooses `steps_per_round`, if it was "auto".
-
-        Args:
-            round_cpu_steps: The CPU time of a round, in local steps.
-            local_steps: The steps that the fastest rank has taken so far.
-        """
-        if self._follows_cost:
-            max_steps = min(MAX_AUTO_STEPS, 1 + local_steps / PACE_RAMP_STEPS)
-            self.steps_per_round = min(max_steps, max(1.0, round_cpu_steps / CPU_SHARE))
+    def adapt_to_cost(self, ranks: float, round_cpu_steps: float, local_steps: float) -> None:
+        """Chooses `steps_per_round` with `choose_round_steps`, if it was "auto"."""
+        # Before the first measurement, rounds would seem free.
+        if self._follows_cost and round_cpu_steps:
+            self.steps_per_round = choose_round_steps(ranks, round_cpu_steps, local_steps)
 
     def update(self, step_s: float, round_s: float, remaining_s: float, may_pause: bool) -> None:
         """Sets the interval and the pause after a round.
@@ -107,10 +92,6 @@ BUFFER_SHARE = 0.2
 MIN_BUFFER_COST_ROUNDS = 3
 """Buffers take two more collectives, so even small buffers count as the payload of this many
 rounds."""
-
-UNSENT_LIFETIME_STEPS = 250.0
-"""Progress that sparse rounds have not sent decays by 1 / e in this many local steps
-(docs/design/0056-thin-links.md)."""
 
 
 class RoundFormat:
@@ -187,12 +168,15 @@ class RoundFormat:
     @property
     def decay(self) -> float:
         """The share of its unsent progress that a rank discards in the next round."""
-        codec = self.codec
-        if not isinstance(codec, SparseCodec) or self.controller.is_probing:
+        if not isinstance(self.codec, SparseCodec) or self.controller.is_probing:
             return 0.0
+        return unsent_decay(self.cycle_steps)
+
+    @property
+    def cycle_steps(self) -> float:
+        """The expected local steps from one round of a fragment to its next, and at least 1."""
         paced_steps = self.controller.fragments * self._pace.steps_per_round
-        cycle_steps = max(paced_steps, self._cycle_steps(codec))
-        return min(cycle_steps / UNSENT_LIFETIME_STEPS, 1.0)
+        return max(1.0, paced_steps, self._cycle_steps(self.controller.codec))
 
     @property
     def transfer_s(self) -> float:

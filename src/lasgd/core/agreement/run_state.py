@@ -51,7 +51,8 @@ from lasgd.core.samples.schedule import SampleSchedule, ScheduleState, check_dat
 from lasgd.core.status import header
 from lasgd.core.status.header import RankStatusField, is_requested
 from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
-from lasgd.core.status.weighting import LocalScaling, ShardWeighting, SpeedWeighting
+from lasgd.core.status.weighting import ShardWeighting, SpeedWeighting
+from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
 
 # A sample count may be negative, like the SAMPLES column of the status header.
@@ -121,7 +122,7 @@ class SharedRunState:
     __slots__ = (
         *PARTS,
         *("budget", "round", "samples", "resumed_samples", "elapsed_s"),
-        *("sample_schedule", "shard_weighting", "_last_outcome", "_boost_delay_samples"),
+        *("sample_schedule", "shard_weighting", "_last_outcome"),
     )
 
     def __init__(
@@ -137,7 +138,6 @@ class SharedRunState:
         members: Sequence[int] | None = None,
         weights_by_speed: bool = False,
         weights_by_shard: bool = False,
-        has_outer_momentum: bool = True,
         speeds: SpeedWeighting | None = None,
     ):
         """Creates the state of a run that has not started yet.
@@ -146,7 +146,7 @@ class SharedRunState:
             world_size: The initial number of ranks.
             samples: The budget in samples, summed over all ranks. Give either this or `seconds`.
             steps_per_round: The target number of local steps between the starts of two rounds, or
-                "auto" to follow their CPU time.
+                "auto" to weigh their CPU time against staleness.
             fragments: The number of fragments.
             seconds: The budget in seconds.
             wire: The name of the wire format, or "auto" to adapt it to the link.
@@ -154,9 +154,8 @@ class SharedRunState:
             is_local: Whether all ranks share a host, in which case the link is not probed.
             members: The `world_size` initial ranks, unless they are numbered from 0 without gaps.
             weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
-                their `local_scaling`.
-            weights_by_shard: Whether `local_scaling` instead makes all ranks' data count equally.
-            has_outer_momentum: Whether the mean has momentum, on which weighting by speed depends.
+                their `conditions`.
+            weights_by_shard: Whether `conditions` instead makes all ranks' data count equally.
             speeds: A rule for the ranks' weights in the mean, which replaces weighting by speed.
         """
         self.budget = RunBudget(samples, seconds)
@@ -172,10 +171,9 @@ class SharedRunState:
         """Which rank trains on which samples, if the ranks share a dataset."""
         self.shard_weighting = ShardWeighting() if weights_by_shard else None
         """The ranks' learning rate factors, if they are weighted by shard."""
-        self._boost_delay_samples = 0
 
         self.membership = RunMembership(members or range(world_size))
-        self.speeds = speeds or SpeedWeighting(weights_by_speed, has_outer_momentum)
+        self.speeds = speeds or SpeedWeighting(weights_by_speed)
         self.pace = RoundPace(steps_per_round)
         self.round_format = RoundFormat(
             CommunicationController(wire, fragments, *model_size),
@@ -244,7 +242,8 @@ class SharedRunState:
         """Adapts the format to the link, and decides when the next round is due."""
         step_s = self.speeds.step_s(self.members, table)
         local_steps = float(table[:, RankStatusField.LOCAL_STEPS].max())
-        self.pace.adapt_to_cost(header.round_cpu_steps(table), local_steps)
+        ranks = self.speeds.effective_ranks(self.members)
+        self.pace.adapt_to_cost(ranks, header.round_cpu_steps(table), local_steps)
         self.round_format.adapt_to_link(table, step_s)
 
         # After a pause, routers that limit the rate pass a burst at full speed. That would make a
@@ -361,34 +360,22 @@ class SharedRunState:
         """Lets the rounds divide a dataset among the ranks, starting from `schedule`."""
         self.sample_schedule = schedule
 
-    def local_scaling(self, counters: RankCounters) -> LocalScaling:
-        """Returns what the hyperparameters of a rank's local steps depend on. Thread-safe."""
-        rank = counters.rank
-        is_amplified = not self.writes.are_recurring
+    def conditions(self, counters: RankCounters) -> Conditions:
+        """Returns what the update rule needs to know about the run and a rank. Thread-safe."""
+        lr_scale = self.speeds.lr_scale(counters.rank)
         if self.shard_weighting is not None:
-            lr_scale = self.shard_weighting.scale(rank)
-            return LocalScaling(
-                self.world_size, lr_scale, is_by_shard=True, is_amplified=is_amplified
-            )
-        ranks = self.speeds.effective_ranks(self.members)
-        lr_scale = self.speeds.lr_scale(rank)
-        is_sparse = self.round_format.is_sparse
-        return LocalScaling(
-            ranks,
-            lr_scale,
-            is_sparse,
-            is_amplified=is_amplified,
-            is_boost_delayed=self.is_boost_delayed,
+            lr_scale = self.shard_weighting.scale(counters.rank)
+        return Conditions(
+            ranks=self.speeds.effective_ranks(self.members),
+            members=self.world_size,
+            cycle_steps=self.round_format.cycle_steps,
+            is_sparse=self.round_format.is_sparse,
+            lr_scale=lr_scale,
+            is_by_shard=self.shard_weighting is not None,
+            clipping=counters.clipping,
+            outer_momentum=0.0 if self.writes.are_recurring else None,
+            written=counters.written_parameters,
         )
-
-    def delay_boost(self, samples: int) -> None:
-        """Postpones the boost until `samples`. All ranks of a fixed group call it at the start."""
-        self._boost_delay_samples = samples
-
-    @property
-    def is_boost_delayed(self) -> bool:
-        """Whether the run has not yet reached the samples of `delay_boost`."""
-        return self.samples < self._boost_delay_samples
 
     # Resuming, joining and membership changes
 

@@ -23,7 +23,7 @@ class WritePlan:
         self.has_leader_written = False
         """Whether the leader has reported a write, so that all ranks take its values now."""
         self.are_recurring = False
-        """Whether the writes of some rank recur. Outer momentum and the boost then stay off."""
+        """Whether writes keep replacing the whole model. Outer momentum then stays off."""
 
     def update(self, table: np.ndarray, members: Sequence[int]) -> None:
         """Reads the status `table` of a round."""

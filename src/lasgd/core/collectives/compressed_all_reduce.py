@@ -21,9 +21,8 @@ weight 0, so the error of a chunk that it owns is lost.)
 
 The gain g is 1 with a dense codec. With the sparse codec it is 1 / (1 - beta), and replaces outer
 momentum beta, which would amplify every update of the mean by that factor over later rounds. Error
-feedback already spreads an update over several rounds. With Adam the gain is higher, and local
-steps are shorter (outer_momentum.py). Only the owner applies the gain, so the ranks need not agree
-on it.
+feedback already spreads an update over several rounds. Only the owner applies the gain, so the
+ranks need not agree on it.
 
 With a `decay` d, the sparse codec counts the share d of what it leaves out as sent. That share is
 lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`).
@@ -407,7 +406,7 @@ class CompressedRound:
         for end, beta in self._sent.momenta:
             run = chunk[max(0, begin - offset) : max(0, end - offset)]
             if beta:
-                gains.append((run, self._sent.extra_gain / (1 - beta)))
+                gains.append((run, 1 / (1 - beta)))
             begin = end
         return gains
 

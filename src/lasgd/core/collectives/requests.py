@@ -83,8 +83,6 @@ class AllReduceInput:
     has_update: bool = True
     """False if the values are the latest mean, because this rank has no new weights to send."""
     purpose: RoundPurpose = RoundPurpose.ORDINARY
-    extra_gain: float = 1.0
-    """A further factor of a sparse round's gain, for the parameters with outer momentum."""
     decay: float = 0.0
     """The fraction by which a sparse round shrinks the updates that it does not send."""
 
@@ -128,9 +126,6 @@ class AllReduceResult:
     # (d,) flat, owned by the driver, valid until the next request; None if all weights were 0
     values: Tensor | None
     header: Tensor | None = None  # (world_size, columns) float64, every row filled
-    shared: dict[str, Any] | None = None
-    """A cache for results that every rank would compute identically, set if simulated ranks share
-    this object. `values` is then read-only; otherwise the rank may modify it."""
     is_sparse: bool = False
     """True if the round was sparse. Its update of the mean then includes the effect of outer
     momentum already."""

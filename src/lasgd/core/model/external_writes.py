@@ -2,15 +2,15 @@
 
 Under DistributedDataParallel, all ranks load, mask or roll back their weights at the same step.
 Here they do so at different moments. Ordinary rounds would mix old and new weights, and outer
-momentum, the boost and the gain of sparse rounds would amplify the difference.
+momentum and the gain of sparse rounds would amplify the difference.
 
 1. After a single write, all ranks take the leader's values. A rank that has written neither sends
    updates nor takes corrections, and reports the write in its status header. If that rank is the
    leader, its weights become the latest mean, from which all other ranks recover in a cycle of fp32
    rounds. Any other rank that has written recovers from the current mean, which undoes its write.
-2. If writes recur, outer momentum, the boost and the gain are off for the rest of the run. A tensor
-   that is written every few steps is no longer watched, so its writes are averaged like local
-   steps.
+2. A parameter that the script keeps writing to is no longer watched. Its writes are averaged like
+   local steps, and it alone gets no outer momentum and no gain. Only if the first rule keeps
+   applying, as for masks in buffers or loads of the model, all parameters lose them.
 
 Unfreezing parameters counts as a write. See docs/design/0037-external-writes.md.
 """
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 
@@ -36,8 +36,8 @@ REPEAT_STEPS = 10
 """A tensor that is written twice within this many steps is no longer watched."""
 
 WINDOW_STEPS = 400
-"""Three writes within this many steps count as recurring. Each write discards the outer momentum,
-which is worth tens of steps, so the run learns faster with the optimizer's own momentum."""
+"""Three writes within this many steps count as recurring. The first rule discards the outer
+momentum, which is worth tens of steps, so a run learns faster without one of the two."""
 
 
 class ExternalWrites:
@@ -60,8 +60,8 @@ class ExternalWrites:
         """The step and one tensor's name of an undone write that no write of the leader matched."""
         self.too_late: list[str] = []
         """The tensors whose writes were still pending when the final average began."""
-        self._written_steps: dict[str, int] = {}  # the step of the latest write to each tensor
-        self._recent_steps: deque[float] = deque([-math.inf] * 2, maxlen=2)  # of the last writes
+        # The steps of the last two writes to each tensor, and under "" to the model as a whole.
+        self._written_steps: dict[str, tuple[float, float]] = {}
         self._leader_step = -math.inf  # when this rank learned of the leader's latest write
 
     @property
@@ -73,26 +73,46 @@ class ExternalWrites:
         """Records the writes that the detector has found. Call it before using r or the copies."""
         if self.detector is None:
             return
-        step = self._counters.local_steps
         for slots in self.detector.pop_writes():
-            written = []
-            for slot in slots:
-                is_repeated = step - self._written_steps.get(slot.name, -math.inf) <= REPEAT_STEPS
-                self._written_steps[slot.name] = step
-                if is_repeated:
-                    self.detector.ignored.add(slot.name)
-                    self.recurring.append(slot)
-                    if slot.section is Section.BUFFER:  # it is a running statistic
-                        continue
-                    self._counters.request(RankRequestFlags.RECURRING_WRITES)
-                written.append(slot)
-            if not written:
-                continue
-            if step - self._recent_steps[0] <= WINDOW_STEPS:
-                self._counters.request(RankRequestFlags.RECURRING_WRITES)
-                self.recurring.append(written[0])
-            self._recent_steps.append(step)
-            self.add(slot.name for slot in written)
+            self._record(slots, self.detector.ignored)
+
+    def _record(self, slots: Sequence[TensorSlot], ignored: set[str]) -> None:
+        """Applies the two rules to the tensors of one write."""
+        # Averaging would mix old and new values, which is tolerable for a few parameters only.
+        elements = sum(slot.end - slot.begin for slot in slots)
+        is_partial = 2 * elements < self._store.layout.size
+        needs_leader = []
+        for slot in slots:
+            since_previous, since_earlier = self._count_write(slot.name)
+            is_buffer = slot.section is Section.BUFFER
+            may_be_averaged = is_partial and not is_buffer
+            is_frequent = since_previous <= REPEAT_STEPS
+            if is_frequent or (may_be_averaged and since_earlier <= WINDOW_STEPS):
+                ignored.add(slot.name)
+                self.recurring.append(slot)
+                if is_buffer:  # it is a running statistic
+                    continue
+                self._counters.record_written(slot.name)
+            elif not may_be_averaged:
+                needs_leader.append(slot)
+            self.add([slot.name])
+
+        if needs_leader and self._count_write("")[1] <= WINDOW_STEPS:
+            self._counters.request(RankRequestFlags.RECURRING_WRITES)
+            self.recurring.append(needs_leader[0])
+
+    def _count_write(self, name: str) -> tuple[float, float]:
+        """Counts a write, and returns the steps since the previous one and the one before that."""
+        step = self._counters.local_steps
+        previous, earlier = self._written_steps.get(name, (-math.inf, -math.inf))
+        self._written_steps[name] = step, previous
+        return step - previous, step - earlier
+
+    @property
+    def are_recurring(self) -> bool:
+        """Whether this rank's script keeps writing to some parameters or to the whole model."""
+        has_requested = self._counters.has_requested(RankRequestFlags.RECURRING_WRITES)
+        return has_requested or bool(self._counters.written_parameters)
 
     def add(self, names: Iterable[str]) -> None:
         """Counts the named tensors as written, so that the current copies are outdated."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
@@ -34,10 +33,8 @@ class ReplicaHooks:
 
     on_mean: Callable[[FragmentViews, Callable[[], Tensor]], None] = lambda views, get_mean: None
     """Called with a getter of each mean to which this rank has contributed."""
-    momentum_limit: Callable[[Tensor], float] = lambda parameter: math.inf
-    """Returns the largest outer momentum for a parameter."""
-    extra_gain: Callable[[], float] = lambda: 1.0
-    """Returns the factor by which a sparse round makes up for shorter local steps."""
+    outer_momentum: Callable[[Tensor], float] | None = None
+    """Returns the outer momentum of a parameter, in place of the algorithm's setting."""
     lr_scale: Callable[[], float] = lambda: 1.0
     """Returns the factor by which weighting by speed or by shard lengthens local steps. The drift
     that this causes is no sign of divergence."""

@@ -95,7 +95,7 @@ class Replica:
         averages_on_host: Whether the residual and the latest mean are offloaded to CPU memory.
         sends_from_device: Whether snapshots and means stay on the residual's device, because the
             averager compresses them there.
-        hooks: Callbacks into the runtime. They can postpone a merge or limit the outer momentum,
+        hooks: Callbacks into the runtime. They can postpone a merge or set the outer momentum,
             and are notified of each mean, merge and recovery. The default hooks do nothing.
     """
 
@@ -128,9 +128,9 @@ class Replica:
         self.final = FinalAverage(self.store, self.recovery, self.writes, hooks)
         self.fences.after_training()  # orders the communicator's first read after all of this
 
-    def set_extra_gain(self, extra_gain: Callable[[], float]) -> None:
-        """Replaces `hooks.extra_gain`. Call it before the first round."""
-        self.hooks = replace(self.hooks, extra_gain=extra_gain)
+    def set_outer_momentum(self, of_parameter: Callable[[Tensor], float]) -> None:
+        """Replaces `hooks.outer_momentum`. Call it before the first round."""
+        self.hooks = replace(self.hooks, outer_momentum=of_parameter)
 
     # 1. Snapshot
 
@@ -142,7 +142,7 @@ class Replica:
     def snapshot_of_copy(
         self,
         fragment: ModelFragment,
-        momentum: float = 0.0,
+        momentum: float | None = 0.0,
         exponents: Mapping[str, int] | None = None,
     ) -> AllReduceInput:
         """Returns the snapshot s of a fragment, when its round begins. It never waits for a copy.
@@ -153,8 +153,9 @@ class Replica:
             the fragment has no usable copy  s = m', the latest mean, with `has_update` False
             the rank is recovering           s = 0, with weight 0
 
-        `momentum` is as in `correct`, and `exponents` are the agreed scales (scales.py). After an
-        external write, no copy is usable. The result is valid until the next snapshot.
+        `momentum` is the outer momentum of the round. Unless it is 0, `hooks.outer_momentum` takes
+        precedence. `exponents` are the agreed scales (scales.py). After an external write, no copy
+        is usable. The result is valid until the next snapshot.
         """
         store = self.store
         with self.fences.side_stream():
@@ -221,7 +222,7 @@ class Replica:
     def _create_input(
         self,
         views: FragmentViews,
-        momentum: float,
+        momentum: float | None,
         exponents: Mapping[str, int] | None,
         has_update: bool,
     ) -> AllReduceInput:
@@ -238,11 +239,30 @@ class Replica:
             weight=float(not is_recovering),
             begin=views.fragment.begin,
             buffers=views.sent_buffers.numel(),
-            momenta=_momenta(views.fragment, momentum, self.hooks.momentum_limit),
+            momenta=self._momenta(views.fragment, momentum),
             scales=scaled_ranges(views.fragment.rows, exponents or {}, views.fragment.begin),
             has_update=has_update,
-            extra_gain=self.hooks.extra_gain(),
         )
+
+    def _momenta(self, fragment: ModelFragment, momentum: float | None) -> Momenta:
+        """Returns the outer momentum of a fragment's parameters, or nothing if all have 0."""
+        of_parameter = self.hooks.outer_momentum
+        if momentum == 0 or (momentum is None and of_parameter is None):
+            return []
+        runs: list[tuple[int, float]] = []
+        for rows in fragment.rows:
+            if rows.slot.section is Section.BUFFER:
+                continue
+            beta = momentum or 0.0
+            if rows.slot.name in self.counters.written_parameters:
+                beta = 0.0  # it would amplify the masks or clamps that the script keeps applying
+            elif of_parameter is not None:
+                beta = of_parameter(rows.slot.tensor())
+            # Neighbours with the same momentum form one range, which takes fewer kernels.
+            if runs and runs[-1][1] == beta:
+                runs.pop()
+            runs.append((rows.end - fragment.begin, beta))
+        return runs if any(beta for _, beta in runs) else []
 
     # 2. Correct
 
@@ -253,7 +273,6 @@ class Replica:
         sent: AllReduceInput,
         outcome: Outcome,
         momentum: float = 0.0,
-        boost: float = 0.0,
         updating_share: float = 1.0,
     ) -> None:
         """Turns a round's mean m into a pending correction, which the next `merge` applies.
@@ -267,9 +286,7 @@ class Replica:
             fragment: The fragment that the round has averaged.
             sent: This rank's snapshot s. If its weight is 0, the rank recovers from m instead.
             outcome: The round's result, which holds m. A failure changes nothing.
-            momentum: The outer momentum beta.
-            boost: The strength of an extra step that shifts both m and m' first
-                (boost_preconditioner.py). It must be equal on all ranks.
+            momentum: The outer momentum beta, unless `sent` has `momenta`.
             updating_share: The fraction of the contributing ranks that sent an update. Only
                 they add outer momentum, with beta / updating_share, so that the mean gets beta.
         """
@@ -281,20 +298,17 @@ class Replica:
         entry = self.store.states[fragment.index]
         views = entry.views
         latest = self.latest_mean
-        assert not momentum or latest is not None, "created without keeps_mean"
+        momenta = sent.momenta or self._momenta(fragment, momentum)
+        assert not momenta or latest is not None, "created without keeps_mean"
         entry.record_averaged()
 
         with self.fences.side_stream():
-            received = outcome.values
+            mean = outcome.values
             if not self.sends_from_device:
-                received = self.store.from_host(received)
-            views.round_ones(received)
-            momenta = []
-            if momentum:  # the snapshot has usually looked them up already
-                momenta = sent.momenta or _momenta(fragment, momentum, self.hooks.momentum_limit)
+                mean = self.store.from_host(mean)
+            views.round_ones(mean)
             if sent.weight:
-                self._report_mean(views, received, momenta, outcome.is_sparse)
-            mean = self._apply_boost(views, received, outcome, boost, momentum)
+                self._report_mean(views, mean, momenta, outcome.is_sparse)
 
             with self.store.lock:
                 self.fences.before_communicator_access()
@@ -304,12 +318,13 @@ class Replica:
                 elif sent.weight:
                     entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
                 else:
-                    self.recovery.store_mean(entry, mean, momentum)
+                    largest_momentum = max((beta for _, beta in momenta), default=0.0)
+                    self.recovery.store_mean(entry, mean, largest_momentum)
                 if latest is not None:
                     own = self._own_momenta(momenta, sent, outcome, updating_share)
                     latest.add_momentum(views, mean, own)  # r <- r + beta (m - m') ;  m' <- m
                 self.fences.after_communicator_access()
-            if received is not outcome.values:
+            if mean is not outcome.values:
                 self.fences.wait_side_stream()  # the next round overwrites the source of that copy
 
     def _report_mean(
@@ -322,27 +337,6 @@ class Replica:
             self.hooks.on_mean(views, partial(latest.without_gain, views, mean, momenta))
         else:
             self.hooks.on_mean(views, mean.detach)
-
-    def _apply_boost(
-        self,
-        views: FragmentViews,
-        mean: Tensor,
-        outcome: AllReduceResult,
-        boost: float,
-        momentum: float,
-    ) -> Tensor:
-        """Adds the boost to both m and m', and returns m. Sparse rounds get no boost."""
-        if outcome.is_sparse:
-            boost = 0.0
-        if self.latest_mean is not None:
-            mean = self.latest_mean.apply_boost(
-                views, mean, outcome.shared, strength=boost, momentum=momentum
-            )
-        # The boost's float64 kernels are slow. They must finish before the correction is published,
-        # or the next merge would make the training stream wait for them.
-        if boost and not self.fences.is_on_host:
-            self.fences.wait_side_stream()
-        return mean
 
     def _own_momenta(
         self,
@@ -521,20 +515,6 @@ class Replica:
         It is HEALTHY once all means have arrived, which is one merge earlier than `is_healthy`.
         """
         return self.recovery.reason if self.is_recovering else Health.HEALTHY
-
-
-def _momenta(fragment: ModelFragment, momentum: float, limit: Callable[[Tensor], float]) -> Momenta:
-    """Gives each parameter of a fragment the round's `momentum`, capped at its `limit`."""
-    runs: list[tuple[int, float]] = []
-    for rows in fragment.rows if momentum else ():
-        if rows.slot.section is Section.BUFFER:
-            continue
-        beta = min(momentum, limit(rows.slot.tensor()))
-        # Neighbours with the same momentum form one range, which takes fewer kernels.
-        if runs and runs[-1][1] == beta:
-            runs.pop()
-        runs.append((rows.end - fragment.begin, beta))
-    return runs
 
 
 # Flat gradients, for synchronous SGD

@@ -36,7 +36,7 @@ class RankRequestFlags(IntFlag):
     RESCALE = 512  # agree on the scales at which the updates of each tensor are compressed
     CORRECT_DRIFT = 1024  # correct gradients for drift. It takes effect only if all ranks set it
     WRITES = 2048  # take this rank's weights or undo its write, because its script has written
-    RECURRING_WRITES = 4096  # stop outer momentum, because this rank's script keeps writing
+    RECURRING_WRITES = 4096  # stop outer momentum, because writes keep replacing the model
     ENCRYPTED = 8192  # quantize even if the CPU is busy, because this rank encrypts what it sends
 
 
@@ -92,6 +92,10 @@ class RankCounters:
     """A hash of this rank's first batch, used to detect duplicate data; 0 if unknown."""
     scheduled_lr: float = 0.0
     """The learning rate if it changes in every step, to detect local schedules; 0 if unknown."""
+    clipping: float = 1.0
+    """The factor by which clipping has recently divided the gradient, if the optimizer is SGD."""
+    written_parameters: tuple[str, ...] = ()
+    """The names of the parameters that the script keeps changing outside of optimizer steps."""
 
     started_s: float | None = None
     """The time.perf_counter() at which training started, or None before that."""
@@ -162,6 +166,14 @@ class RankCounters:
     def record_lr(self, lr: float) -> None:
         """Records the learning rate of a schedule."""
         self.scheduled_lr = lr
+
+    def record_clipping(self, factor: float) -> None:
+        """Records the factor by which clipping divides the gradient."""
+        self.clipping = factor
+
+    def record_written(self, name: str) -> None:
+        """Records that the script keeps changing this parameter."""
+        self.written_parameters += (name,)
 
     def record_loop_end(self) -> None:
         """Records that this rank takes no more local steps."""

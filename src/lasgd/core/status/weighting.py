@@ -14,12 +14,11 @@ v_i for the speed of rank i relative to the fastest rank, the rule is:
 
 The last line makes the mean advance by one full step per step of the fastest rank, as under DDP
 with batch sizes in proportion to the speeds. N takes the place of the world size in the scaling
-rules of outer_momentum.py. Equal ranks have w_i = f_i = 1 and N = n, and a rank whose peers stop
+rules of the update rule. Equal ranks have w_i = f_i = 1 and N = n, and a rank whose peers stop
 approaches w_i = f_i = N = 1. docs/explanation/theory.md derives the square root.
 
 Outer momentum makes local steps several times shorter than the user's, which leaves room for f_i.
-Without outer momentum, SGD can diverge at a slightly higher learning rate, so f_i then has a far
-lower limit.
+Where there is less room, the update rule limits f_i (core/update_rule/hyperparameters.py).
 
 A rank is slower only if both its recent step count and its reported step time say so. The count
 alone would discount the steps of a rank that has just paused, and the step time alone would trust
@@ -31,7 +30,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -105,25 +104,7 @@ MIN_TOTAL_WEIGHT = 0.25
 """No weight is below this divided by the world size. That limits how far a rank can dominate the
 other ranks with steps that take no time."""
 MAX_LR_SCALE = 4.0
-MAX_LR_SCALE_WITHOUT_MOMENTUM = 1.25
-"""The limits of a rank's learning rate factor with and without outer momentum."""
-
-
-class LocalScaling(NamedTuple):
-    """What the hyperparameters of one rank's local steps depend on."""
-
-    ranks: float
-    """The effective number of ranks."""
-    lr_scale: float = 1.0
-    """A further factor of the learning rate."""
-    is_sparse: bool = False
-    """Whether the rounds are sparse."""
-    is_by_shard: bool = False
-    """Whether `lr_scale` weights the rank by its shard, and not by its speed."""
-    is_amplified: bool = True
-    """If False, the run has given up outer momentum, so local steps have their full length."""
-    is_boost_delayed: bool = False
-    """Whether the boost has not begun yet."""
+"""The limit of a rank's learning rate factor."""
 
 
 class SpeedWeighting:
@@ -132,10 +113,9 @@ class SpeedWeighting:
     One thread updates it, and any thread may read it.
     """
 
-    def __init__(self, is_enabled: bool, has_outer_momentum: bool = True):
+    def __init__(self, is_enabled: bool):
         """If `is_enabled` is False, all ranks count as equally fast."""
         self._is_enabled = is_enabled
-        self._max_lr_scale = MAX_LR_SCALE if has_outer_momentum else MAX_LR_SCALE_WITHOUT_MOMENTUM
         self._recent = RecentSteps(WINDOW_STEPS, INITIAL_STEPS)
         # A missing rank has the value 1. The dicts are replaced instead of modified, because other
         # threads read them.
@@ -203,12 +183,13 @@ class SpeedWeighting:
 
     def _update_weights(self, speeds: Mapping[int, float], min_weight: float) -> None:
         weights = {rank: max(min_weight, speed) for rank, speed in speeds.items()}
-        max_scale = self._max_lr_scale
-        scales = {rank: min(max_scale, 1 / math.sqrt(w)) for rank, w in weights.items()}
+        scales = {rank: min(MAX_LR_SCALE, 1 / math.sqrt(w)) for rank, w in weights.items()}
         progress = math.fsum(speeds[rank] * scales[rank] * weights[rank] for rank in speeds)
         common = math.fsum(weights.values()) / progress
         self._weights = weights
-        self._lr_scales = {rank: min(max_scale, common * scale) for rank, scale in scales.items()}
+        self._lr_scales = {
+            rank: min(MAX_LR_SCALE, common * scale) for rank, scale in scales.items()
+        }
 
     def state_dict(self) -> dict[str, Any]:
         """Returns this part's entries of a `RunStateDict`."""

@@ -1,14 +1,13 @@
 """The latest mean of every parameter, from which updates of the mean and drift are measured.
 
-m is the mean of a fragment that has just arrived, and m' the previous one. Outer momentum, the
-boost and divergence detection are inactive while m' is unknown.
+m is the mean of a fragment that has just arrived, and m' the previous one. Outer momentum
+and divergence detection are inactive while m' is unknown.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -16,7 +15,6 @@ from torch import Tensor
 from lasgd.core.collectives.codec_implementations import tile_size
 from lasgd.core.tensors.flat_layout import ModelFragment
 from lasgd.core.tensors.fragment_views import FragmentViews
-from lasgd.core.update_rule.boost_preconditioner import BoostPreconditioner
 
 MAX_EXACT_DRIFT_ELEMENTS = 2**18
 DRIFT_SAMPLE_LENGTH = 32
@@ -41,7 +39,6 @@ class LatestMean:
         self._known: set[int] = set()
         """The indices of the fragments that have been averaged at least once."""
         self._fragments: Sequence[ModelFragment] = ()
-        self._boost: BoostPreconditioner | None = None
         self._previous: Tensor | None = None
         """The previous mean of the fragment being averaged. Needed only if the averager overwrites
         `_values`."""
@@ -57,7 +54,6 @@ class LatestMean:
     def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
         """Resizes the scratch buffers for new `fragments` of at most `largest` elements."""
         self._fragments = fragments
-        self._boost = None
         if self._previous is not None:
             self._previous = self._values.new_empty(largest)
 
@@ -79,40 +75,6 @@ class LatestMean:
         """Saves a fragment's previous mean before a round, if the averager will overwrite it."""
         if self._previous is not None:
             self._previous[: views.parameter_end].copy_(self._slice(views))
-
-    def apply_boost(
-        self,
-        views: FragmentViews,
-        mean: Tensor,
-        shared: dict[str, Any] | None,
-        *,
-        strength: float,
-        momentum: float,
-    ) -> Tensor:
-        """Adds the boost to the new and the previous mean, and returns the new one. Needs no lock.
-
-        `mean` is modified in place unless simulated ranks share it. A `strength` of 0 resets the
-        boost's history, so that ranks that missed rounds compute the same boost as the others
-        afterwards.
-        """
-        if not strength or not self.is_known(views):
-            self._boost = None
-            return mean
-        previous = self.previous(views)
-        if shared and "boost" in shared:
-            # Another simulated rank has computed the same boost already.
-            self._boost, mean, boosted_previous = shared["boost"]
-            previous.copy_(boosted_previous)
-            return mean
-
-        if self._boost is None:
-            self._boost = BoostPreconditioner(self._fragments, mean.device)
-        if shared is not None:
-            mean = mean.clone()
-        self._boost.add(views.fragment, mean, previous, strength=strength, momentum=momentum)
-        if shared is not None:
-            shared["boost"] = self._boost, mean, previous.clone()
-        return mean
 
     def add_momentum(
         self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]

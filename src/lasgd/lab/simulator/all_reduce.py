@@ -70,14 +70,14 @@ class InMemoryAllReduce:
             codec = self._run_state.codec
         if codec is not None and (not first.exact or self._run_state.end_plan.uses_latest_mean):
             mean = self._compressed_mean(codec, contributions, is_final=first.exact)
-            return AllReduceResult(mean, header, shared={}, is_sparse=codec.name == "sparse")
+            return AllReduceResult(mean, header, is_sparse=codec.name == "sparse")
 
         mean = _exact_mean(contributions)
         if self._by_rank and not first.exact and purpose is not RoundPurpose.STATUS:
             # Compressed rounds send differences from the latest mean, so it must stay current.
             for rank in self._members:
                 self._by_rank[rank].store_mean(mean, first.sent.begin)
-        return AllReduceResult(mean, header, shared={})
+        return AllReduceResult(mean, header)
 
     def _compressed_mean(
         self, codec: Codec, contributions: Sequence[AllReduceInput], is_final: bool

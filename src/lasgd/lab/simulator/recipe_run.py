@@ -25,7 +25,6 @@ from lasgd.core.agreement.run_state import EndReason
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.outer_momentum import split_sgd_momentum
 from lasgd.lab.simulator.simulation import (
     ModelSize,
     SimulationConfig,
@@ -226,11 +225,13 @@ class SimulatedRun:
             record=self._record,
             on_round=self._save_mean_if_due,
         )
+        self._describe_rule = lambda conditions: "with your hyperparameters"
         if self._simulation.adapts_steps:
             for trainer, replica in zip(self._trainers, self._replicas, strict=True):
-                adapt_optimizers(
+                override = adapt_optimizers(
                     [trainer.optimizer], replica, self._run_states[0], self._simulation.algorithm
                 )
+                self._describe_rule = override.describe
 
     def _create_trainers(self, model: nn.Module, stack: ExitStack) -> list[SimulatedRecipeTrainer]:
         settings = self._settings
@@ -257,7 +258,7 @@ class SimulatedRun:
             trainer.model,
             counters,
             self._simulation.num_fragments,
-            keeps_mean=self._simulation.algorithm.keeps_mean,
+            keeps_mean=self._simulation.keeps_mean,
             hooks=optimizer_hooks([trainer.optimizer], counters),
         )
 
@@ -273,6 +274,8 @@ class SimulatedRun:
                 "rank holds NaN or Inf, so no mean is left to recover from. Lower the learning "
                 "rate or lengthen the warm-up"
             )
+        conditions = run_state.conditions(self._replicas[0].counters)
+        print_line(f"In the end, each rank stepped {self._describe_rule(conditions)}")
 
     def write_results(self) -> None:
         """Evaluates the model, and writes the run folder."""
@@ -354,16 +357,10 @@ class SimulatedRun:
 
 def make_algorithm(settings: TrainSettings) -> registry.Algorithm:
     """Returns the algorithm that `attach` would use. Raises ConfigurationError if it is invalid."""
-    momentum = settings.momentum
-    options = settings.explicit_algorithm_settings()
-    if settings.supports_outer_momentum:
-        momentum, options = split_sgd_momentum(
-            momentum, settings.replicas, settings.fragments, options
-        )
-    algorithm = registry.find(settings.algorithm, options)
+    algorithm = registry.find(settings.algorithm, settings.explicit_algorithm_settings())
     # Both calls only check the settings.
     algorithm.wire(settings.wire)
-    algorithm.check_momentum(momentum)
+    algorithm.check_momentum(settings.momentum)
     return algorithm
 
 
@@ -392,7 +389,7 @@ def _configure(
         steps_per_round=settings.steps_per_round,
         fragments=settings.fragments,
         wire=settings.wire,
-        adapts_steps=settings.supports_outer_momentum,
+        adapts_steps=settings.supports_outer_momentum and ranks > 1,
     )
 
 

@@ -35,7 +35,7 @@ from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, NO_OVERLAP, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
-from lasgd.runtime.optimizer.hyperparameters import HyperparameterOverride
+from lasgd.runtime.optimizer.override import HyperparameterOverride
 
 
 @dataclass(frozen=True)
@@ -80,7 +80,12 @@ class SimulationConfig:
     @property
     def num_fragments(self) -> int:
         """The number of fragments into which the parameters are split."""
-        return self.algorithm.fragments(self.fragments, self.vector.elements)
+        return self.algorithm.fragments(self.fragments, self.vector.elements, self.adapts_steps)
+
+    @property
+    def keeps_mean(self) -> bool:
+        """Whether the replicas must store the latest mean, for outer momentum."""
+        return self.adapts_steps or self.algorithm.keeps_mean
 
 
 def build_cluster(
@@ -108,7 +113,6 @@ def build_cluster(
             wire=algorithm.wire(simulation.wire),
             model_size=(simulation.vector.elements, simulation.vector.element_bytes),
             weights_by_speed=simulation.adapts_steps and algorithm.supports_outer_momentum,
-            has_outer_momentum=algorithm.outer_momentum > 0,
         )
         for _ in range(n_run_states)
     ]
@@ -147,10 +151,14 @@ def adapt_optimizers(
     replica: Replica,
     run_state: SharedRunState,
     algorithm: Algorithm,
-) -> None:
+) -> HyperparameterOverride:
     """Makes a rank's optimizers step with the local hyperparameters of `algorithm`."""
-    scaling = partial(run_state.local_scaling, replica.counters)
+    counters = replica.counters
     override = HyperparameterOverride(
-        optimizers, scaling, algorithm.outer_momentum, algorithm.boost
+        optimizers,
+        partial(run_state.conditions, counters),
+        algorithm.outer_momentum,
+        on_clipping=counters.record_clipping,
     )
-    replica.set_extra_gain(override.extra_gain)
+    replica.set_outer_momentum(override.outer_momentum_of)
+    return override

@@ -14,7 +14,6 @@ from torch import Tensor
 from lasgd.common.errors import ConfigurationError
 from lasgd.core.model.external_writes import WINDOW_STEPS
 from lasgd.core.model.write_detector import WriteDetector
-from lasgd.core.status.rank_counters import RankRequestFlags
 from lasgd.core.tensors.flat_layout import Section, TensorSlot
 from lasgd.runtime.engine.rank_context import RankContext
 
@@ -143,15 +142,22 @@ class WriteMonitor:
                 f"the mask {slot.name!r} changes every few steps, so it is averaged like a running "
                 "statistic and gets values between 0 and 1. Register it with persistent=False"
             )
-        is_unamplified = self._replica.counters.has_requested(RankRequestFlags.RECURRING_WRITES)
-        if is_unamplified and not is_statistic and not self._has_warned_of_recurrence:
-            self._has_warned_of_recurrence = True
-            self._context.warn(
-                f"the script keeps changing {slot.name!r} outside of optimizer.step(), so the run "
-                "continues without outer momentum, which costs accuracy on slow links. Changes in "
-                "nearly every step are averaged like steps: apply a mask or a clamp again after "
-                "the run, and do not load into such tensors. Any other change sends the whole model"
+        if is_statistic or self._has_warned_of_recurrence:
+            return
+        self._has_warned_of_recurrence = True
+        if slot.name in self._replica.counters.written_parameters:
+            consequence = (
+                "such changes are averaged like steps, and those parameters get no outer momentum. "
+                "Apply a mask or a clamp again after the run, and do not load into such tensors"
             )
+        else:
+            consequence = (
+                "the whole model is sent each time, and the run continues without outer momentum, "
+                "which costs accuracy on slow links"
+            )
+        self._context.warn(
+            f"the script keeps changing {slot.name!r} outside of optimizer.step(), so {consequence}"
+        )
 
     def warn_at_end(self) -> None:
         """Warns of the writes that the final model lacks, wholly or in part."""
@@ -170,7 +176,7 @@ class WriteMonitor:
         if unmatched is None or counters.local_steps < unmatched[0] + after_steps:
             return
         self._writes.unmatched = None
-        if not counters.has_requested(RankRequestFlags.RECURRING_WRITES):
+        if not self._writes.are_recurring:
             self._context.warn(
                 f"this rank's change of {unmatched[1]!r} outside of optimizer.step() was undone, "
                 "because only the leader's changes count. Make it on every rank at the same point "

@@ -150,10 +150,7 @@ def unique_state(model: nn.Module, local: Container[str] = ()) -> dict[str, Tens
 def _check_equal_settings(
     first_rank: int, expected: Mapping[str, Any], rank: int, actual: Mapping[str, Any]
 ) -> None:
-    # Compare algorithm_settings last, because they may be derived from another setting that
-    # differs.
-    keys = expected.keys() | actual.keys()
-    for key in sorted(keys, key=lambda key: (key == "algorithm_settings", key)):
+    for key in sorted(expected.keys() | actual.keys()):
         if actual.get(key) == expected.get(key):
             continue
         remedy = "Start all ranks with the same settings"

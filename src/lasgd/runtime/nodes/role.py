@@ -14,8 +14,8 @@ from lasgd.algorithms.registry import Algorithm
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.config import AveragingConfig
 from lasgd.core.status.rank_counters import RankRequestFlags
-from lasgd.core.status.weighting import LocalScaling
 from lasgd.core.tensors.flat_layout import ModelFragment
+from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.runtime.data.shared_samples import BatchSplit
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RuntimeComponent
@@ -35,9 +35,9 @@ class LoopSync(RuntimeComponent):
         self._context = context
         self._reset_optimizers = reset_optimizers
 
-    def local_scaling(self) -> LocalScaling:
+    def conditions(self) -> Conditions:
         """Returns the values that determine the hyperparameters of this rank's next local step."""
-        return self._context.run_state.local_scaling(self._context.counters)
+        return self._context.run_state.conditions(self._context.counters)
 
     def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
         """Returns whether the corrections of these fragments may be applied now."""

@@ -23,8 +23,8 @@ from torch import Tensor, nn
 
 from lasgd.config import MAX_TIMEOUT_S
 from lasgd.core.status.rank_counters import RankRequestFlags
-from lasgd.core.status.weighting import LocalScaling
 from lasgd.core.tensors.flat_layout import ModelFragment, memory_key
+from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.nodes.local_group import MultiGpuNode
 from lasgd.runtime.nodes.role import LoopSync
@@ -62,7 +62,7 @@ class NodeSync(LoopSync):
         self._shard_sums: list[float] | None = None  # as lasgd or an optimizer has left them
         self._replica = context.replica
         self._writes = context.replica.writes
-        self._scaling = LocalScaling(context.group.world_size)
+        self._conditions = Conditions(context.group.world_size, context.group.world_size)
         self._wants_leave = False
         self._has_recovered = False
         self._applied: dict[str, None] = {}  # the tensors that changed since the latest exchange
@@ -70,9 +70,9 @@ class NodeSync(LoopSync):
         self._may_merge: Callable[[ModelFragment], bool] = lambda fragment: True
         self._steps_until_exchange = 1
 
-    def local_scaling(self) -> LocalScaling:
+    def conditions(self) -> Conditions:
         """Returns the values that local rank 0 has announced."""
-        return self._scaling
+        return self._conditions
 
     def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
         """Returns True only during an exchange, which distributes the changes at once."""
@@ -204,7 +204,7 @@ class NodeSync(LoopSync):
         news = {
             "steps": math.ceil(SYNC_PERIOD_S / step_s),
             "run": run_state.state_dict(),
-            "scaling": list(run_state.local_scaling(counters)),
+            "conditions": list(run_state.conditions(counters)),
             "applied": list(self._applied),
             "has_recovered": self._has_recovered,
         }
@@ -214,7 +214,7 @@ class NodeSync(LoopSync):
 
     def _wait_followed(self, news: dict[str, Any]) -> None:
         """Makes the leader's `news` take effect on this rank."""
-        self._scaling = LocalScaling(*news["scaling"])
+        self._conditions = Conditions(*news["conditions"])
         self.loop_state.load_state_dict(news["run"])
         self._weights.wait_distributed(self._weights.tensors(news["applied"]))
         if news["has_recovered"]:

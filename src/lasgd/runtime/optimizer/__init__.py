@@ -1,7 +1,9 @@
 """Hooks on the user's optimizers.
 
 step_hooks         detects the step boundaries, at which the algorithm runs
-hyperparameters    substitutes the local hyperparameters during each step
+override           substitutes the local hyperparameters during each step
+clipping           measures by how much clipping shortens the steps of SGD
+rare_gradients     estimates how often a parameter has a gradient
 drift_correction   corrects the gradients if ranks have different data
 overwrite_probe    detects optimizers that would discard the averages
 """

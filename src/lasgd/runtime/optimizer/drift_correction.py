@@ -35,7 +35,8 @@ from lasgd.core.status.rank_counters import RankRequestFlags
 from lasgd.core.status.weighting import ShardWeighting
 from lasgd.core.tensors.flat_layout import real_view
 from lasgd.core.tensors.fragment_views import FragmentViews
-from lasgd.core.update_rule.outer_momentum import Rule, rule_of
+from lasgd.core.update_rule.families import RMSPROP, UNCHANGED, Family, family_of
+from lasgd.core.update_rule.hyperparameters import first_momentum
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.optimizer.step_hooks import wrap_closure
 
@@ -65,6 +66,7 @@ class DriftCorrection(RuntimeComponent):
         """
         self._replica = replica
         self._weighting = weighting
+        self._families = {optimizer: family_of(optimizer) for optimizer in optimizers}
         self._states: dict[Tensor, tuple[Tensor, float]] = {}  # h and lr of each parameter
         self._first_step: int | None = None  # the step that allocates h
         hook: Any = torch.compiler.disable(self._before_step)
@@ -120,13 +122,13 @@ class DriftCorrection(RuntimeComponent):
 
     @torch.no_grad()
     def _correct(self, optimizer: Optimizer, lr_scale: float) -> None:
-        rule = rule_of(optimizer)
-        if rule is Rule.SGD or rule.is_normalized:
+        family = self._families[optimizer]
+        if family not in (RMSPROP, UNCHANGED):
             for group in optimizer.param_groups:
                 # Without this rank's factor, all ranks divide by the same rate, so the h sum to 0.
                 lr = float(group["lr"]) / lr_scale
                 for parameter in group["params"]:
-                    self._correct_parameter(parameter, group, rule, lr)
+                    self._correct_parameter(parameter, group, family, lr)
 
         # The first step has only allocated h. After the second, this rank tells the others that it
         # is ready.
@@ -136,7 +138,7 @@ class DriftCorrection(RuntimeComponent):
         counters.request(RankRequestFlags.CORRECT_DRIFT, counters.local_steps > self._first_step)
 
     def _correct_parameter(
-        self, parameter: Tensor, group: dict[str, Any], rule: Rule, lr: float
+        self, parameter: Tensor, group: dict[str, Any], family: Family, lr: float
     ) -> None:
         gradient = parameter.grad
         if gradient is None or gradient.is_sparse:
@@ -153,8 +155,8 @@ class DriftCorrection(RuntimeComponent):
         self._states[parameter] = variate, max(lr, LR_DECAY * earlier_lr)
         variate = variate.to(gradient.device)
 
-        if rule is Rule.SGD:
-            gradient.sub_(variate, alpha=1 - group["momentum"])
+        if not family.is_normalized:
+            gradient.sub_(variate, alpha=1 - first_momentum(group))
             return
         norm_dtype = torch.promote_types(gradient.dtype, torch.float32)
         norm = torch.linalg.vector_norm(gradient, dtype=norm_dtype)

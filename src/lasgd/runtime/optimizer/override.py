@@ -1,0 +1,286 @@
+"""Replaces the user's hyperparameters with local values during each optimizer step.
+
+core/update_rule/hyperparameters.py computes the values. See docs/design/0100-one-update-rule.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from lasgd.common.errors import ConfigurationError
+from lasgd.core.tensors.flat_layout import memory_key
+from lasgd.core.update_rule import families
+from lasgd.core.update_rule.hyperparameters import Conditions, Hyperparameters, derive_update
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.optimizer.clipping import ClippingMonitor
+from lasgd.runtime.optimizer.rare_gradients import GradientCounter
+from lasgd.runtime.optimizer.step_hooks import register_step_hooks, wrap_closure
+
+MAX_BYPASSED_STEPS = 50
+"""How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
+legitimately."""
+
+TEMPORARY = "lasgd_temporary"
+"""The key that marks a parameter group which exists only during a step."""
+
+_GroupKey = tuple[Optimizer, int]
+
+
+class HyperparameterOverride(RuntimeComponent):
+    """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
+
+    Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
+
+    Some parameters need other values than their group: those that are not averaged, that the script
+    keeps writing to, or that do not always have a gradient. They form groups of their own during
+    the step, but only if the optimizer derives from one of `torch.optim`. Other optimizers may keep
+    state in their groups, so a written parameter there takes the outer momentum from its group.
+    """
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        conditions: Callable[[], Conditions],
+        outer_momentum: float | None = None,
+        *,
+        on_clipping: Callable[[float], None] = lambda factor: None,
+        parameters: Mapping[str, Tensor] | None = None,
+        local: Iterable[str] = (),
+        low_precision: Sequence[bool] = (),
+    ):
+        """Registers the optimizer hooks. Raises ConfigurationError for an invalid family.
+
+        Args:
+            optimizers: The optimizers of one rank.
+            conditions: Returns the rank's conditions before every step.
+            outer_momentum: The outer momentum, if the user has chosen it.
+            on_clipping: Receives the measured factor of clipping, for later `conditions`.
+            parameters: The model's parameters by name.
+            local: The names of the parameters that are not averaged, and keep the user's values.
+            low_precision: For each group, whether it has 16 bits on any rank.
+        """
+        self._families = {optimizer: families.family_of(optimizer) for optimizer in optimizers}
+        self._read_conditions = conditions
+        self._outer_momentum = outer_momentum
+        self._on_clipping = on_clipping
+        self._ids = {name: id(parameter) for name, parameter in (parameters or {}).items()}
+        self._local = {self._ids[name] for name in local if name in self._ids}
+        self._bypassed_steps = 0
+        self._clipping = ClippingMonitor(optimizers)
+        self._gradients = GradientCounter()
+        # Clipping does not change the steps of an optimizer that normalizes them.
+        self._clipped = next(filter(self._is_proportional, optimizers), None)
+
+        # The user's values in each group, while they are overridden.
+        self._originals: dict[Optimizer, list[dict[str, Any]]] = {}
+        # The outer momentum that suits the latest step of each group.
+        self._momenta: dict[_GroupKey, float] = {}
+        # The group of each parameter, under both its id and its memory key.
+        self._groups: dict[Hashable, _GroupKey] = {}
+        self._group_sizes: dict[_GroupKey, int] = {}
+        keys = [(each, index) for each in optimizers for index in range(len(each.param_groups))]
+        self._low_precision = dict(zip(keys, low_precision, strict=False))
+
+        self._handles: list[RemovableHandle] = []
+        for optimizer in optimizers:
+            # The communicator may ask for the outer momenta before the first step.
+            self._override(optimizer)
+            self._restore(optimizer)
+            self._handles += register_step_hooks(optimizer, self._before_step, self._after_step)
+            # A step that has raised leaves the local values behind, which must not be saved.
+            self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
+
+    def _is_proportional(self, optimizer: Optimizer) -> bool:
+        family = self._families[optimizer]
+        return family is not families.UNCHANGED and not family.is_normalized
+
+    def outer_momentum_of(self, parameter: Tensor) -> float:
+        """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
+        key = self._groups.get(id(parameter)) or self._groups.get(memory_key(parameter))
+        return 0.0 if key is None else self._momenta.get(key, 0.0)
+
+    def describe(self, conditions: Conditions) -> str:
+        """Describes the update of each distinct group under these conditions."""
+        descriptions = []
+        for optimizer, family in self._families.items():
+            if families.find_family(optimizer) is None:
+                missing = families.describe_missing(optimizer)
+                descriptions.append(f"with your hyperparameters, because {missing}")
+                continue
+            for index, group in enumerate(optimizer.param_groups):
+                own = self._group_conditions((optimizer, index), conditions)
+                changes = describe_update(family, group, own)
+                descriptions.append(f"{type(optimizer).__name__} with {changes}")
+        return "; ".join(dict.fromkeys(descriptions))
+
+    def close(self) -> None:
+        """Removes the optimizer hooks. It is safe to call this more than once."""
+        self._clipping.close()
+        for handle in self._handles:
+            handle.remove()
+        self._handles = []
+
+    def count_manual_step(self) -> None:
+        """Counts a step that ran no hooks. Raises ConfigurationError after too many in a row.
+
+        Such steps have the user's full length, which the outer momentum would amplify.
+        """
+        self._bypassed_steps += 1
+        if self._bypassed_steps > MAX_BYPASSED_STEPS:
+            raise ConfigurationError(
+                f"step_boundary() was called {MAX_BYPASSED_STEPS} times without optimizer.step(), "
+                "so the learning rate and momentum cannot be adapted. Pass adapt_steps=False to "
+                "attach for CUDA graphs and manual updates"
+            )
+
+    # Before a step
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        def with_originals(closure: Callable[[], Any]) -> Any:
+            # Lightning runs the user's whole training step in the closure.
+            self._restore(optimizer)
+            loss = closure()
+            if self._handles:  # if the closure has called `close`, no hook would restore the values
+                self._override(optimizer)
+            return loss
+
+        self._override(optimizer)
+        return wrap_closure(args, kwargs, with_originals)
+
+    def _override(self, optimizer: Optimizer) -> None:
+        self._bypassed_steps = 0
+        self._restore(optimizer)  # a step that has raised has run no post hook
+        # PyTorch's SGD may overwrite the gradients, and another class may clip them in its step.
+        if optimizer is self._clipped and is_from_torch(optimizer):
+            self._clipping.measure()
+
+        conditions = self._read_conditions()
+        written = {self._ids.get(name) for name in conditions.written}
+        has_exceptions = bool(written or self._local or self._gradients.probabilities)
+        originals = self._originals[optimizer] = []
+        # The tuple is a copy, because `_split_group` appends groups.
+        for index, group in enumerate(tuple(optimizer.param_groups)):
+            key = optimizer, index
+            self._register_parameters(key, group["params"])
+            own = self._group_conditions(key, conditions)
+            splits = has_exceptions and derives_from_torch(optimizer)
+            if written and not splits and not written.isdisjoint(map(id, group["params"])):
+                own = own._replace(outer_momentum=0.0)
+            overrides, self._momenta[key] = derive_update(self._families[optimizer], group, own)
+            if splits and overrides and group["params"]:
+                overrides = self._split_group(optimizer, group, own, written)
+            originals.append({name: group[name] for name in overrides})
+            group.update(overrides)
+
+    def _register_parameters(self, key: _GroupKey, parameters: Sequence[Tensor]) -> None:
+        if self._group_sizes.get(key) != len(parameters):  # the script may add parameters
+            self._group_sizes[key] = len(parameters)
+            for parameter in parameters:
+                self._groups[id(parameter)] = key
+                self._groups[memory_key(parameter)] = key
+
+    def _group_conditions(self, key: _GroupKey, conditions: Conditions) -> Conditions:
+        optimizer, index = key
+        if key not in self._low_precision:
+            self._low_precision[key] = has_low_precision(optimizer.param_groups[index])
+        if conditions.outer_momentum is None:
+            conditions = conditions._replace(outer_momentum=self._outer_momentum)
+        return conditions._replace(is_low_precision=self._low_precision[key])
+
+    def _split_group(
+        self,
+        optimizer: Optimizer,
+        group: Hyperparameters,
+        conditions: Conditions,
+        written: set[int | None],
+    ) -> dict[str, Any]:
+        """Appends a temporary group for each further kind of parameter in a group.
+
+        Returns the overrides of the group itself, which keeps the first kind.
+        """
+        by_kind: dict[tuple[bool, bool, float], list[Tensor]] = {}
+        for parameter in group["params"]:
+            key = id(parameter)
+            kind = key in self._local, key in written, self._gradients.probabilities.get(key, 1.0)
+            by_kind.setdefault(kind, []).append(parameter)
+
+        parts = []
+        for (is_local, is_written, probability), parameters in by_kind.items():
+            own = conditions._replace(gradient_probability=probability)
+            if is_written:
+                own = own._replace(outer_momentum=0.0)
+            values = {} if is_local else derive_update(self._families[optimizer], group, own).local
+            parts.append({**values, "params": parameters})
+        for part in parts[1:]:
+            optimizer.param_groups.append({**group, **part, TEMPORARY: True})
+        return parts[0]
+
+    # After a step
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._restore(optimizer)
+        if optimizer is self._clipped:
+            self._clipping.measure()
+            self._clipping.step_done()
+            self._on_clipping(self._clipping.factor)
+        if self._families[optimizer].is_normalized and derives_from_torch(optimizer):
+            for group in optimizer.param_groups:
+                self._gradients.count(group["params"])
+
+    def _restore(self, optimizer: Optimizer) -> None:
+        """Restores the user's groups and values, if they are overridden."""
+        originals = self._originals.pop(optimizer, None)
+        if originals is None:
+            return
+        groups = optimizer.param_groups
+        # The list is changed in place, because the script may hold a reference to it.
+        groups[:] = [group for group in groups if TEMPORARY not in group]
+        for group, values in zip(groups, originals, strict=False):
+            group.update(values)
+
+
+def is_from_torch(optimizer: Optimizer) -> bool:
+    """Returns whether an optimizer's class is one of `torch.optim`, and not a subclass."""
+    return type(optimizer).__module__.startswith("torch.optim")
+
+
+def derives_from_torch(optimizer: Optimizer) -> bool:
+    """Returns whether an optimizer is one of `torch.optim`, or a subclass of a concrete one."""
+    modules = (kind.__module__ for kind in type(optimizer).__mro__ if kind is not Optimizer)
+    return any(module.startswith("torch.optim") for module in modules)
+
+
+def has_low_precision(group: Hyperparameters) -> bool:
+    """Returns whether most of a group's trainable elements have fewer than 32 bits."""
+    # Some loops set requires_grad only for the duration of each backward pass.
+    trainable = [p for p in group["params"] if p.requires_grad] or group["params"]
+    elements = sum(p.numel() for p in trainable)
+    low_precision_elements = sum(p.numel() for p in trainable if p.element_size() < 4)
+    return 2 * low_precision_elements > elements
+
+
+def describe_update(family: families.Family, group: Hyperparameters, conditions: Conditions) -> str:
+    """Describes what the rule does to a group, with the learning rate as a factor of the user's."""
+    update = derive_update(family, {**group, "lr": 1.0}, conditions)
+    if not update.local:
+        return "your hyperparameters"
+    changes = [f"lr x {_format(update.local.pop('lr'))}"]
+    for name, value in update.local.items():
+        if _format(value) != _format(group[name]):
+            changes.append(f"{name} {_format(group[name])} -> {_format(value)}")
+    if conditions.is_sparse:
+        changes.append(f"gain {_format(update.gain)}")
+    else:
+        changes.append(f"outer momentum {_format(update.outer_momentum)}")
+    return ", ".join(changes)
+
+
+def _format(value: Any) -> str:
+    if isinstance(value, tuple | list):
+        return f"({', '.join(map(_format, value))})"
+    return f"{float(value):.3g}"
