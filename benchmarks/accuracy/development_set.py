@@ -12,7 +12,7 @@ each total speed of DDP. lasgd gets that of DDP. Stored runs are not repeated, s
 when the algorithm changes.
 
 The group `alone` trains one machine for shorter and longer times, which turns a loss into a
-speedup. That machine also tries outer momentum, and with SGD the boost. The figure in the
+speedup. That machine also tries outer momentum. The figure in the
 documentation needs `--groups plotted alone --seeds 0`.
 """
 
@@ -36,7 +36,6 @@ import torch
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.common.errors import format_count
-from lasgd.core.update_rule.outer_momentum import DEFAULT_BOOST
 from shared import small_images, stored_runs
 from shared.coordinate_search import search_lr
 from shared.development_clusters import (
@@ -52,7 +51,6 @@ from shared.development_clusters import (
 )
 from shared.development_runs import train_alone, train_lasgd, train_synchronously
 from shared.development_speedups import (
-    ALONE_WITH_BOOST,
     ALONE_WITH_MOMENTUM,
     DURATIONS,
     SEEDS,
@@ -63,6 +61,8 @@ from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns
 
 QUICK_STEPS = 12
+ALONE_MOMENTUM = 0.65
+"""The outer momentum of one machine, which is what four ranks get."""
 
 CLUSTER_GROUPS = {
     "speeds": UNEQUAL,
@@ -110,7 +110,6 @@ class TaskRuns:
         """`task(duration)` returns the task with that many times its usual steps."""
         self._name = scaled_name(name, duration)
         self._task = partial(task, duration)
-        self._has_boost = name == "convnet"  # the only task with SGD and momentum
         self._stored = stored
         self._pool = pool
         self._usual = None if duration == 1 else TaskRuns(name, task, stored, pool)
@@ -129,16 +128,11 @@ class TaskRuns:
         self._stored.measure(runs)
 
     def measure_outer_momentum(self) -> None:
-        """Tunes one machine with the outer optimizers of lasgd, with the first seed."""
-        self._tune_alone(ALONE_WITH_MOMENTUM, boost=0.0)
-        if self._has_boost:
-            self._tune_alone(ALONE_WITH_BOOST, DEFAULT_BOOST)
-
-    def _tune_alone(self, label: str, boost: float) -> None:
-        prefix = f"{self._name} | {label} |"
+        """Tunes one machine with outer momentum, with the first seed."""
+        prefix = f"{self._name} | {ALONE_WITH_MOMENTUM} |"
 
         def loss_of(lr: float) -> float:
-            trial = partial(self._record, train_alone, boost, lr, SEEDS[0])
+            trial = partial(self._record, train_alone, ALONE_MOMENTUM, lr, SEEDS[0])
             return self._loss(f"{prefix} lr {lr:g}", trial)
 
         lr = search_lr(loss_of, self._tuned_lr(1))

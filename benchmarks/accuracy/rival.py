@@ -32,7 +32,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
-from lasgd.core.update_rule import outer_momentum
+from lasgd.algorithms.registry import DEFAULT_FRAGMENTS
 from shared import padded_ranks, stored_runs
 from shared.coordinate_search import Settings, search, search_lr
 from shared.development_runs import STEP_S, train_synchronously
@@ -66,15 +66,9 @@ VALUES = {
     "fragments": (4, 8, 16),
     "in_flight": (2, 4),
 }
-LASGD_DEFAULTS = {
-    "fragments": outer_momentum.MIN_FRAGMENTS,
-    "outer_momentum": outer_momentum.MAX_OUTER_MOMENTUM_WITH_ADAM,
-}
-LASGD_VALUES = {
-    "fragments": (1, LASGD_DEFAULTS["fragments"]),
-    "outer_momentum": (LASGD_DEFAULTS["outer_momentum"], 0.85),
-}
-"""In sparse rounds with Adam, any lower outer momentum has the same effect as the default."""
+LASGD_DEFAULTS = {"fragments": DEFAULT_FRAGMENTS, "outer_momentum": 0.75}
+"""The defaults for sparse rounds on four ranks."""
+LASGD_VALUES = {"fragments": (1, DEFAULT_FRAGMENTS), "outer_momentum": (0.65, 0.75, 0.85)}
 
 
 class Comparison:

@@ -1,6 +1,6 @@
 """Repeats some stored runs of development_set.py, to check that a change has not raised the loss.
 
-It takes the worst case, in which rounds are as far apart as their CPU time can ever make them.
+It has the runs with unequal ranks, and those in which an all-reduce takes 400 steps.
 
     python benchmarks/accuracy/same_loss.py --data cifar10.tar.xz --jobs 2 --again
 """
@@ -18,26 +18,28 @@ from multiprocessing import get_context
 from pathlib import Path
 from statistics import fmean
 from typing import Any
-from unittest import mock
 
 import torch
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.core.agreement import round_plan
 from shared import small_images, stored_runs
-from shared.development_clusters import CLUSTERS, MIXES
+from shared.development_clusters import CLUSTERS
 from shared.development_runs import train_lasgd
 from shared.development_tasks import NAMES, find_task
 from shared.reporting import Bar, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns
 
-REPEATED = [*MIXES, "4 ranks, D = 400", "1, 1/4, 1/4, 1/4, D = 400"]
+REPEATED = [
+    "1, 1/4, 1/4, 1/4",
+    "1, 1/10, 1/10, 1/10",
+    "4 ranks, D = 400",
+    "1, 1/4, 1/4, 1/4, D = 400",
+]
 MAX_MEAN_PERCENT = 1.0
-MAX_TASK_PERCENT = 2.0
+MAX_TASK_PERCENT = 1.0
 
 
-@mock.patch.object(round_plan, "CPU_SHARE", 1e-9)
 def repeat(name: str, earlier: Mapping[str, Any], images: Path) -> dict[str, float]:
     """Trains the run "task | cluster | seed" with the learning rate of its `earlier` record."""
     torch.set_num_threads(1)

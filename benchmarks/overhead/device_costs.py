@@ -63,7 +63,6 @@ class Scenario:
     """The settings of one run."""
 
     wire: str = "int8"
-    boost: float = 0.0
     has_real_peers: bool = False
     size: str = "124M"
     fragments: int = 4
@@ -153,7 +152,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
         fragments=scenario.fragments,
         steps_per_round=1e-6,
         checkpoint_every_s=0.0,
-        algorithm_settings={"outer_momentum": 0.8, "boost": scenario.boost},
+        algorithm_settings={"outer_momentum": 0.8},
         transport="zeromq",
         start_timeout_s=TIMEOUT_S,
     )
@@ -228,12 +227,12 @@ def measure(context: Any, scenario: Scenario, shows_lines: bool) -> dict[str, An
 
 def create_scenarios(is_quick: bool) -> dict[str, Scenario]:
     scenarios = {
-        "fp32, boost": Scenario("fp32", boost=3.0),
-        "int8, boost": Scenario("int8", boost=3.0),
+        "fp32": Scenario("fp32"),
+        "int8": Scenario("int8"),
         "sparse": Scenario("sparse"),
         "sparse, highest sparsity": Scenario("sparse", is_sparsest=True),
-        "8M, mirrored peers": Scenario(boost=3.0, size="8M"),
-        "8M, real peers": Scenario(boost=3.0, size="8M", has_real_peers=True),
+        "8M, mirrored peers": Scenario(size="8M"),
+        "8M, real peers": Scenario(size="8M", has_real_peers=True),
         "short memory": Scenario(is_short=True),
         "short memory, one fragment": Scenario(fragments=1, size="8M", is_short=True),
         "short memory, bfloat16": Scenario(dtype="bfloat16", size="8M", is_short=True),
@@ -241,7 +240,7 @@ def create_scenarios(is_quick: bool) -> dict[str, Scenario]:
     }
     if not is_quick:
         return scenarios
-    names = ["int8, boost", "short memory", "checkpoint"]
+    names = ["int8", "short memory", "checkpoint"]
     return {name: replace(scenarios[name], size="tiny") for name in names}
 
 

@@ -68,25 +68,21 @@ class Cell:
     fragments: int
     outer_momentum: float = 0.0
     wire: str = "fp32"
-    boost: float = 0.0
 
     @classmethod
     def parse(cls, text: str) -> Cell:
-        """Parses `FRAGMENTS[:OUTER_MOMENTUM[:WIRE[:BOOST]]]`."""
+        """Parses `FRAGMENTS[:OUTER_MOMENTUM[:WIRE]]`."""
         fragments, *more = text.split(":")
         return cls(
             int(fragments),
-            *(convert(word) for convert, word in zip((float, str, float), more, strict=False)),
+            *(convert(word) for convert, word in zip((float, str), more, strict=False)),
         )
 
     @property
     def name(self) -> str:
         """The label of this configuration in the report."""
         momentum = f", outer momentum {self.outer_momentum:g}" if self.outer_momentum else ""
-        boost = f", boost {self.boost:g}" if self.boost else ""
-        return f"F = {self.fragments}{momentum}{boost}" + (
-            f", {self.wire}" if self.is_quantized else ""
-        )
+        return f"F = {self.fragments}{momentum}" + (f", {self.wire}" if self.is_quantized else "")
 
     @property
     def is_quantized(self) -> bool:
@@ -232,10 +228,6 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
     for _ in range(10):
         clock.step()
     baseline_tensors, baseline = tensor_bytes(), resident_bytes()
-    # the boost replaces the optimizer's momentum, so a real run never allocates that buffer
-    if cell.boost:
-        optimizer.param_groups[0]["momentum"] = 0.0
-        optimizer.state.clear()
 
     store = dist.FileStore(f"{folder}/store", RANKS)
     os.environ["LOCAL_WORLD_SIZE"] = str(RANKS)
@@ -251,7 +243,7 @@ def rank_main(rank: int, cell: Cell, rounds: int, cycles: int, seed: int, folder
         config=lasgd.AveragingConfig(
             fragments=cell.fragments,
             wire=cell.wire,
-            algorithm_settings={"outer_momentum": cell.outer_momentum, "boost": cell.boost},
+            algorithm_settings={"outer_momentum": cell.outer_momentum},
         ),
     )
     on_round = RoundAllocationCounter()
@@ -419,9 +411,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--fragments",
         default="1,5,4:0.8,4:0.8:int8,4:0.8:fp32:3,4:0.8:int8:3",
-        help=(
-            "comma-separated list of FRAGMENTS[:OUTER_MOMENTUM[:WIRE[:BOOST]]]; default %(default)s"
-        ),
+        help=("comma-separated list of FRAGMENTS[:OUTER_MOMENTUM[:WIRE]]; default %(default)s"),
     )
     parser.add_argument(
         "--rounds", type=int, help="rounds over which growth is measured; default 200"

@@ -16,7 +16,6 @@ import torch
 from torch import nn
 
 from lasgd.algorithms import registry
-from lasgd.core.update_rule.outer_momentum import default_outer_settings, groups_with_rules
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from shared.development_clusters import Cluster
@@ -106,11 +105,10 @@ def train_lasgd(task: Task, cluster: Cluster, lr: float, seed: int) -> float:
     return task.held_out_loss(mean)
 
 
-def train_alone(task: Task, boost: float, lr: float, seed: int) -> float:
-    """Returns the held-out loss of one machine with the outer momentum that several would get."""
+def train_alone(task: Task, outer_momentum: float, lr: float, seed: int) -> float:
+    """Returns the held-out loss of one machine with outer momentum."""
     loops = create_loops(task, 1, lr, seed)
-    groups = groups_with_rules(loops[0].optimizers)
-    settings = default_outer_settings(groups, ranks=2, fragments="auto", given={"boost": boost})
+    settings = {"outer_momentum": outer_momentum}
     model = train_loops(task, Cluster((1,)), loops, seed, settings)
     if model is None:
         return math.inf
@@ -126,7 +124,7 @@ def train_loops(
 ) -> nn.Module | None:
     """Returns the leader's model, which has the final average, or None if training diverges.
 
-    `settings` replace the default outer momentum and boost.
+    `settings` replace the default outer momentum.
     """
     ranks = len(loops)
     trained = [parameter for parameter in loops[0].model.parameters() if parameter.requires_grad]
@@ -134,9 +132,6 @@ def train_loops(
     bytes_per_s = math.inf
     if ranks > 1:
         bytes_per_s = 2 * (ranks - 1) / ranks * vector.nbytes / (cluster.delay * STEP_S)
-    settings = default_outer_settings(
-        groups_with_rules(loops[0].optimizers), ranks, "auto", settings
-    )
     simulation = SimulationConfig(
         registry.find("lasgd", settings),
         ranks,

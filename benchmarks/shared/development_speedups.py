@@ -19,6 +19,7 @@ DURATIONS = (0.5, 1, 2, 4)
 ALONE = "DDP 1"
 ALONE_WITH_MOMENTUM = "alone with outer momentum"
 ALONE_WITH_BOOST = "alone with the boost"
+"""Only the stored result has this baseline, whose preconditioned outer step was removed."""
 PLOTTED_TASKS = ("transformer", "convnet", "gpt", "gpt-muon", "lora", "words")
 
 

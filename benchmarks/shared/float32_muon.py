@@ -9,8 +9,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.core.update_rule.outer_momentum import RULES, Rule, class_name
-
 # PyTorch has Muon from 2.9 on. Before that, this module can be imported, but not used.
 _Muon: Any = getattr(torch.optim, "Muon", torch.optim.Optimizer)
 
@@ -34,10 +32,6 @@ class Float32Muon(_Muon):
                 scale = 0.2 * math.sqrt(max(matrix.shape))
                 matrix.mul_(1 - group["lr"] * group["weight_decay"])
                 matrix.sub_(update, alpha=group["lr"] * scale)
-
-
-# It overrides `step`, so it does not inherit the rule of the class whose update it computes.
-RULES[class_name(Float32Muon)] = Rule.MUON
 
 
 def _orthogonalize(matrix: Tensor, group: dict[str, Any]) -> Tensor:

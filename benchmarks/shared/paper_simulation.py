@@ -22,7 +22,6 @@ from lasgd.core.collectives.codecs import WIRE_FORMATS
 from lasgd.core.collectives.requests import Requests
 from lasgd.core.model.replica import Replica
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.outer_momentum import DEFAULT_BOOST, MIN_FRAGMENTS
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.emulation.cluster.spec import FLOW_WEIGHT_SIGMA
@@ -36,20 +35,14 @@ from shared.push_sum_network import without_push_sum_contention
 from shared.virtual_training import TrainingLoop, train_timed
 
 LATENCY_S = 25e-6
-OUTER_MOMENTUM = 0.8
-"""What `lasgd.attach` derives from a momentum of 0.9."""
 
-_DEFAULT = ({"outer_momentum": OUTER_MOMENTUM, "boost": DEFAULT_BOOST}, "auto")
-"""What we ship. Its variant `half_lr` gets the lower learning rate from paper_claim.py."""
 _VARIANTS = {
-    "fragments": ({}, "fp32"),
-    "outer_momentum": ({"outer_momentum": OUTER_MOMENTUM}, "fp32"),
-    "compression": ({"outer_momentum": OUTER_MOMENTUM}, "auto"),
-    "lasgd": _DEFAULT,
-    "half_lr": _DEFAULT,
-    "free_cpu": _DEFAULT,
+    "fragments": (False, "fp32"),
+    "outer_momentum": (True, "fp32"),
+    "compression": (True, "auto"),
+    "lasgd": (True, "auto"),
 }
-"""The settings and the wire format of the methods that are variants of `lasgd`."""
+"""For the variants of `lasgd`, whether they adapt the steps, and their wire format."""
 _ALGORITHMS = {"sync_fp16": "sync_sgd", "osgp_momentum": "osgp"}
 
 Task = FastCifar | PatchCifar
@@ -134,8 +127,10 @@ def _simulate(
     setup: Setup, task: Task, loops: Sequence[TrainingLoop], gossip_momentum: float = 0.0
 ) -> tuple[nn.Module | None, float]:
     cluster = setup.cluster
-    settings, wire = _VARIANTS.get(setup.method, ({}, "fp32"))
+    adapts_steps, wire = _VARIANTS.get(setup.method, (False, "fp32"))
     name = "lasgd" if setup.method in _VARIANTS else _ALGORITHMS.get(setup.method, setup.method)
+    # By default, a single rank gets no outer momentum.
+    settings = {"outer_momentum": 0.8} if adapts_steps and cluster.ranks == 1 else {}
     algorithm = registry.find(name, settings)
     if gossip_momentum:
         algorithm = _with_outer_momentum(algorithm, gossip_momentum)
@@ -157,11 +152,11 @@ def _simulate(
         vector,
         samples=round(setup.epochs * task.samples_per_epoch),
         batch_size=task.batch_size,
-        fragments=MIN_FRAGMENTS,
+        fragments=registry.DEFAULT_FRAGMENTS,
         wire=wire,
-        adapts_steps="outer_momentum" in settings,
+        adapts_steps=adapts_steps,
         buckets=DDPOverlapModel(scale * buckets.first_bytes, scale * buckets.other_bytes),
-        cpu_cost=CpuCost() if setup.method == "free_cpu" else _cpu_cost(scale),
+        cpu_cost=_cpu_cost(scale),
     )
     with without_push_sum_contention(name):
         return train_timed(simulation, loops)

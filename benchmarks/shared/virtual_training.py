@@ -46,6 +46,9 @@ class TrainingLoop:
         self.next_loss = next_loss
         self.schedule = schedule
         self.max_gradient_norm = max_gradient_norm
+        self._peak_rates = [
+            (group, group["lr"]) for optimizer in optimizers for group in optimizer.param_groups
+        ]
 
     def begin(self) -> None:
         """Does nothing, because gradients are computed on demand."""
@@ -58,9 +61,9 @@ class TrainingLoop:
         """Sets the learning rate for `progress` and takes an optimizer step."""
         if self.max_gradient_norm is not None:
             nn.utils.clip_grad_norm_(self.model.parameters(), self.max_gradient_norm, foreach=True)
+        for group, peak_lr in self._peak_rates:
+            group["lr"] = peak_lr * self.schedule(progress)
         for optimizer in self.optimizers:
-            for group in optimizer.param_groups:
-                group["lr"] = optimizer.defaults["lr"] * self.schedule(progress)
             optimizer.step()
             optimizer.zero_grad()
 
@@ -87,7 +90,7 @@ def train_timed(
             loop.model,
             counters,
             simulation.num_fragments,
-            keeps_mean=simulation.algorithm.keeps_mean,
+            keeps_mean=simulation.keeps_mean,
             hooks=optimizer_hooks(loop.optimizers, counters),
         )
         replicas.append(replica)
