@@ -12,7 +12,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from shared import ablation_tables, ddp_blocks, research_blocks, user_blocks
+from shared import ddp_blocks, research_blocks, user_blocks
 from shared.markdown import table
 from shared.reporting import FOLDER, Result, read_results
 
@@ -34,7 +34,6 @@ def run_cards(results: Mapping[str, Result]) -> str:
 
 
 BLOCKS = {
-    "ablation_table": lambda results: table(ablation_tables.ablation_rows(results)),
     "converged": research_blocks.converged,
     "ddp_launcher": ddp_blocks.launcher,
     "ddp_launcher_speeds": ddp_blocks.launcher_speeds,
@@ -49,7 +48,6 @@ BLOCKS = {
     "long_runs_summary": partial(
         research_blocks.long_runs, methods=("lasgd", "plain_lasgd", "sync_fp16", "osgp")
     ),
-    "optimizer_rules": ablation_tables.optimizer_rules,
     "overhead": user_blocks.overhead,
     "paper_causes": research_blocks.paper_causes,
     "paper_clusters": research_blocks.paper_clusters,

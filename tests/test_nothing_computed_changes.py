@@ -120,11 +120,11 @@ def test_a_run_gives_the_same_model_and_trace_as_ever(name, tmp_path):
     assert fingerprints(tmp_path / "run", RUNS[name]) == json.loads(STORED.read_text())[name]
 
 
-def test_plain_lasgd_is_lasgd_without_fragments_quantization_outer_momentum_and_boost(tmp_path):
+def test_plain_lasgd_is_lasgd_without_fragments_quantization_and_outer_momentum(tmp_path):
     plain = fingerprints(
         tmp_path / "plain", {"algorithm": "plain_lasgd", "wire": "auto", "ranks": 6}
     )
-    reduced = {"fragments": 1, "outer_momentum": 0.0, "boost": 0.0, "ranks": 6}
+    reduced = {"fragments": 1, "outer_momentum": 0.0, "steps_per_round": 1.0, "ranks": 6}
     assert plain == fingerprints(tmp_path / "reduced", reduced)
 
 

@@ -47,7 +47,7 @@ ADDITIONS = {
     "fragments": "+ fragments",
     "outer_momentum": "+ outer momentum",
     "compression": "+ compression",
-    "lasgd": "+ boost (the default)",
+    "lasgd": "+ boost (since removed)",
 }
 """Each of these methods has the additions of those before it."""
 CAUSES = {

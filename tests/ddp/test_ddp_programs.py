@@ -77,6 +77,7 @@ def assert_averaged(first: Rank, reference: Rank) -> None:
         "second_training",
         "second_optimizer",
         "chained_wrappers",
+        "optimizer_subclass",
     ],
 )
 def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, name):
@@ -98,6 +99,18 @@ def test_the_ranks_of_a_machine_stay_identical(run, machines):
     assert_averaged(ranks[0], run("plain", None, machines)[0])
     digests = [rank.result["digest"] for rank in ranks]
     assert digests[0] == digests[1] != digests[2] == digests[-1]
+
+
+def test_the_ranks_of_a_machine_stay_identical_with_clipping_and_a_clamp(run):
+    ranks = run("clipped_sgd_with_a_clamp", machines=(0, 0, 1, 1))
+    assert_averaged(ranks[0], run("clipped_sgd_with_a_clamp", None, (0, 0, 1, 1))[0])
+    assert ranks[0].result["digest"] == ranks[1].result["digest"]
+
+
+def test_a_named_family_is_averaged_and_the_run_prints_its_rule(run):
+    first, _ = run("unknown_optimizer", LASGD_OPTIMIZER_FAMILY="adam")
+    assert_averaged(first, run("unknown_optimizer", None)[0])
+    assert "Adamax with lr x 0.648, betas (0.9, 0.999) -> (0.5, 0.999)" in first.output
 
 
 def test_averaging_can_be_forced_on_one_machine(run):
@@ -136,6 +149,8 @@ def test_a_deleted_model_is_freed_and_its_rounds_end(run):
         ("plain", {"machines": (0, 0)}, "on one machine"),
         ("sharded_optimizer", {}, "ZeroRedundancyOptimizer"),
         ("sharded_optimizer", {"LASGD_DDP": "averaging"}, "ZeroRedundancyOptimizer"),
+        ("communicating_optimizer", {}, "communicates in its step"),
+        ("unknown_optimizer", {}, "LASGD_OPTIMIZER_FAMILY=Adamax=FAMILY"),
         ("own_hook", {}, "communication hook"),
         ("uneven_inputs", {}, "uneven inputs"),
     ],
@@ -183,6 +198,8 @@ def test_ranks_that_resume_from_their_own_replicas_become_equal_in_an_exact_run(
         ("stops_early_and_trains_again", "rank 1 creates a new wrapper"),
         ("own_learning_rate", "but to 0.001 on rank 1"),
         ("other_model", "disagree on the model"),
+        ("other_family", "rank 0 has adamw, and rank 1 has lion"),
+        ("unfit_family", "rank 1: the optimizer family 'adam' does not fit SGD"),
         ("other_version", "disagree on the version of lasgd"),
     ],
 )

@@ -14,10 +14,10 @@ import torch
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
+from lasgd.algorithms.registry import DEFAULT_FRAGMENTS
 from lasgd.common.errors import ConfigurationError, DivergenceError, InternalError, PeerError
 from lasgd.core.agreement.run_state import EndReason, SharedRunState
 from lasgd.core.status.header import RankStatusField
-from lasgd.core.update_rule.outer_momentum import MIN_FRAGMENTS
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from replica_digests import wait_identical
 from scripted_driver import Point, vector
@@ -37,6 +37,7 @@ def attach(model, group, lr=0.1, **options) -> tuple[lasgd.Averaging, torch.opti
         "batch_size": 1,
         "fragments": 1,
         "wire": "fp32",
+        "adapt_steps": False,  # so that each step counts exactly once in the mean
         "timeout_s": LIMIT_S,
         **options,
     }
@@ -479,9 +480,9 @@ def test_momentum_of_quantized_averages_keeps_one_copy_of_the_mean_for_both():
     assert averaging.runtime.replica.latest_mean.values.tolist() == [9.0] * 300
 
 
-@pytest.mark.parametrize(("rows", "of_mean"), [(1, 0.0), (MIN_FRAGMENTS, 0.8)])
-def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_momentum(rows, of_mean):
-    """With a single fragment it would diverge."""
+@pytest.mark.parametrize(("rows", "cycle_steps"), [(1, 1), (8, DEFAULT_FRAGMENTS)])
+def test_the_rule_knows_that_a_model_with_few_rows_has_a_short_cycle(rows, cycle_steps):
+    """SGD would diverge there with the local momentum that suits four fragments."""
     network = ScriptedNetwork(2, deliver_at_once=True)
     models = [torch.nn.Linear(8, rows, bias=False) for _ in "ab"]
     optimizers = [torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9) for model in models]
@@ -496,10 +497,8 @@ def test_the_mean_of_a_model_with_too_few_rows_for_several_fragments_has_no_mome
             ]
         )
     )
-    assert [averaging.runtime.algorithm.settings.outer_momentum for averaging in made] == [
-        of_mean
-    ] * 2
     for averaging in made:
+        assert averaging.runtime.workers.sync.conditions().cycle_steps == cycle_steps
         averaging.close("test over")
 
 
@@ -649,7 +648,7 @@ def test_attach_sees_to_the_least_number_of_fragments_that_momentum_of_the_mean_
     with averaging:
         while averaging.runtime.run_state.round < 12:
             train_step(model, optimizer, 0)
-        assert averaging.stats().fragments == MIN_FRAGMENTS
+        assert averaging.stats().fragments == DEFAULT_FRAGMENTS
         averaging.close()
 
 

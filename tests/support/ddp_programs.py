@@ -195,6 +195,32 @@ def gan():
     return {"error": abs(fake.mean().item() - 1)}
 
 
+class Clipping(torch.optim.AdamW):
+    def step(self, closure=None):
+        nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 0.1)
+        return super().step(closure)
+
+
+def optimizer_subclass():
+    return Training(optimizer=Clipping).run()
+
+
+def unknown_optimizer():
+    return Training(optimizer=torch.optim.Adamax).run()
+
+
+def clipped_sgd_with_a_clamp():
+    training = Training(optimizer=torch.optim.SGD, lr=1.0)
+    for _ in training.steps:
+        training.optimizer.zero_grad()
+        training.loss().backward()
+        nn.utils.clip_grad_norm_(training.model.parameters(), 0.1)
+        training.optimizer.step()
+        training.schedule.step()
+        training.model.module[-1].bias.data.clamp_(max=0)
+    return training.result()
+
+
 def frozen_base():
     module = mlp(width=2000)
     module[:-1].requires_grad_(False)
@@ -252,6 +278,16 @@ def sharded_optimizer():
         return ZeroRedundancyOptimizer(parameters, torch.optim.AdamW, lr=lr)
 
     return Training(steps=40, optimizer=sharded).run()
+
+
+def communicating_optimizer():
+    class Communicating(torch.optim.AdamW):
+        def step(self, closure=None):
+            dist.all_reduce(torch.zeros(1))
+            return super().step(closure)
+
+    torch.optim.AdamW([torch.zeros(1)])  # which makes `super().step` run the hooks too
+    return Training(steps=40, optimizer=Communicating).run()
 
 
 def own_hook():
@@ -366,6 +402,19 @@ def frozen_in_collective():
 
 def other_model():
     Training(mlp(6 + RANK))
+
+
+def other_family():
+    training = Training()
+    training.optimizer.lasgd_family = ("adamw", "lion")[RANK]
+    training.run()
+
+
+def unfit_family():
+    training = Training(optimizer=torch.optim.SGD)
+    if RANK == 1:
+        training.optimizer.lasgd_family = "adam"
+    training.run()
 
 
 def other_version():

@@ -90,11 +90,13 @@ class CollectiveWatch:
     def __init__(self) -> None:
         self._communicating = weakref.WeakSet[Optimizer]()
         self._count = 0  # of the collectives that are not the optimizer's
+        self._is_in_step = False
 
     def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Begins to count. A closure has the program's own collectives, which do not count."""
-        if is_from_torch(optimizer):
+        if is_from_torch(optimizer) or self._is_in_step:  # `super().step` runs the hooks again
             return None
+        self._is_in_step = True
         self._count = count_default_collectives()
         return wrap_closure(args, kwargs, self._run_closure)
 
@@ -106,7 +108,10 @@ class CollectiveWatch:
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Records whether the step has run a collective."""
-        if not is_from_torch(optimizer) and count_default_collectives() > self._count:
+        if is_from_torch(optimizer):
+            return
+        self._is_in_step = False
+        if count_default_collectives() > self._count:
             self._communicating.add(optimizer)
 
     def find(self, optimizers: Iterable[Optimizer]) -> str:

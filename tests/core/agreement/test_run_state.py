@@ -82,7 +82,7 @@ def test_ranks_run_a_round_after_a_while_whatever_the_round_interval(step_s, pau
 
 @pytest.mark.parametrize(
     ("steps_per_round", "round_cpu_s", "pause_s"),
-    [("auto", 0.001, 0.1), ("auto", 0.005, 0.2), ("auto", 1.0, 0.3), (1.0, 1.0, 0.1)],
+    [("auto", 0.0001, 0.05), ("auto", 0.005, 0.2), ("auto", 1.0, 0.3), (1.0, 1.0, 0.1)],
 )
 def test_costly_rounds_are_rarer_up_to_a_limit_unless_the_user_has_set_their_pace(
     steps_per_round, round_cpu_s, pause_s
@@ -283,11 +283,3 @@ def test_a_run_probes_the_link_once_it_is_no_longer_on_one_host():
     assert run_state.wire == "fp32"
     run_state.set_members([0, 1, 2, 3], False)
     assert run_state.wire == "sparse"
-
-
-@pytest.mark.parametrize(("samples", "is_delayed"), [(0, True), (39, True), (40, False)])
-def test_a_delayed_boost_begins_when_the_run_has_its_samples(samples, is_delayed):
-    run_state = SharedRunState(2, samples=100)
-    run_state.delay_boost(40)
-    run_state.resume(1, samples, 0.0)
-    assert run_state.local_scaling(counters()).is_boost_delayed is is_delayed

@@ -28,7 +28,6 @@ from lasgd.core.status.header import HEADER_COLUMNS, RankStatusField
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.tensors import stream_fences
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.boost_preconditioner import BoostPreconditioner
 from lasgd.runtime.engine.averager import CompressingAverager
 from simulated_devices import on_devices
 
@@ -107,7 +106,7 @@ class Rank:
         self.maybe_step()
         sent = self.replica.snapshot_of_copy(fragment, 0.5)
         self.maybe_step()
-        self.replica.correct(fragment, sent, self.wait_mean(sent), momentum=0.5, boost=1.0)
+        self.replica.correct(fragment, sent, self.wait_mean(sent), momentum=0.5)
         self.maybe_step()
 
     def finish(self) -> torch.Tensor:
@@ -194,21 +193,17 @@ def test_without_any_one_of_these_fences_an_access_is_unordered_or_the_result_is
 def test_the_latest_mean_does_not_depend_on_the_rounding_of_a_device(device):
     simulated_device.settings.rounding = "other"
     layout = FlatLayout(nn.Sequential(nn.Linear(2100, 70), nn.Linear(50, 40)))
-    (whole,) = layout.cut(1)
     initial = torch.randn(layout.size)
     initial[:9000] = 1e-40  # dead weights after long weight decay
     updates = [torch.randn(layout.size).add_(1) for _ in range(6)]
 
     def compute_mean(where: torch.device) -> torch.Tensor:
         mean = initial.to(where, copy=True)
-        boost = BoostPreconditioner([whole], where)
         for update, name in zip(updates, ["sparse", "int8"] * 3, strict=True):
             codec = find_codec(name)
             codes = torch.zeros(-(-layout.size // codec.block), codec.block_bytes).byte()
             codec.encode(update * (initial != 1e-40), codes)
-            previous = mean.clone()
             add_update(codec, codes[None].to(where), mean, [(10_000, 20_000, 2.0**-7)])
-            boost.add(whole, mean, previous, strength=3.0, momentum=0.8)
             add_update(codec, codes[None].to(where), mean, [])
         return mean.cpu().view(torch.int32)
 
@@ -247,7 +242,7 @@ def test_no_foreach_operand_mixes_dtypes_or_memory_formats(monkeypatch):
 
         monkeypatch.setattr(torch, name, call)
     rank = Rank(CPU, "fp32", dtype=torch.bfloat16)
-    for _ in range(3):  # the boost begins later
+    for _ in range(3):
         rank.round()
     rank.finish()
     kinds = [{(each.dtype, each.is_contiguous()) for each in tensors} for tensors in operands]

@@ -72,7 +72,7 @@ def test_simulated_ranks_reach_the_optimum_of_equally_weighted_shards(
         work = Descent(
             model,
             torch.full((4,), target),
-            lambda _, rank=rank: 0.02 * run_state.local_scaling(RankCounters(1, rank)).lr_scale,
+            lambda _, rank=rank: 0.02 * run_state.conditions(RankCounters(1, rank), 1).lr_scale,
         )
         replica = Replica(model, RankCounters(1, rank), keeps_mean=algorithm.keeps_mean)
         ranks.append(SimulatedRank(replica, repeat(step_s), work))

@@ -31,9 +31,9 @@ ACCURACY = 0.25
 class Ranks:
     """Ranks that report their steps in one round per second."""
 
-    def __init__(self, count: int, has_outer_momentum: bool = True):
+    def __init__(self, count: int):
         self.members = list(range(count))
-        self.weighting = SpeedWeighting(is_enabled=True, has_outer_momentum=has_outer_momentum)
+        self.weighting = SpeedWeighting(is_enabled=True)
         self.table = np.zeros((count, len(RankStatusField)))
         self._steps = np.zeros(count)
 
@@ -96,18 +96,6 @@ def test_weights_are_the_speeds_and_the_mean_advances_as_fast_as_the_fastest_ran
     slowest = ranks.lr_scales[-1] / ranks.lr_scales[0]
     assert slowest == pytest.approx(1 / math.sqrt(speeds[-1]), rel=ACCURACY)
     assert ranks.step_s == 1
-
-
-@pytest.mark.parametrize("speeds", [(1, 0.25), (1, 0.1, 0.1, 0.1), (1, 0.5, 0.25)])
-def test_without_outer_momentum_the_mean_advances_further_than_a_plain_one(speeds):
-    ranks = Ranks(len(speeds), has_outer_momentum=False).run(speeds)
-    assert 1.25 * np.mean(speeds) < ranks.progress(speeds) < 1.05
-    assert max(ranks.lr_scales) <= 1.25
-
-
-def test_without_outer_momentum_many_slow_ranks_raise_no_learning_rate_by_over_a_quarter():
-    ranks = Ranks(16, has_outer_momentum=False).run((1, *[0.3] * 15))
-    assert max(ranks.lr_scales) == 1.25
 
 
 def test_weights_follow_speeds_that_swap():
@@ -185,7 +173,7 @@ def test_simulated_ranks_descend_a_slope_as_fast_as_the_fastest_one_alone(wire, 
         work = Descent(
             models[rank],
             torch.full((4,), 1e9),
-            lambda _, rank=rank: 1e-9 * run_state.local_scaling(RankCounters(1, rank)).lr_scale,
+            lambda _, rank=rank: 1e-9 * run_state.conditions(RankCounters(1, rank), 1).lr_scale,
         )
         replica = Replica(models[rank], RankCounters(1, rank), keeps_mean=True)
         ranks.append(SimulatedRank(replica, repeat(step_s), work))

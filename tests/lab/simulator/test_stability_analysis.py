@@ -9,7 +9,7 @@ import pytest
 import torch
 from test_cluster import Run, points
 
-from lasgd.core.update_rule.outer_momentum import MIN_FRAGMENTS
+from lasgd.algorithms.registry import DEFAULT_FRAGMENTS
 from stability_analysis import (
     MAX_STABLE_GROWTH,
     MeanStabilityModel,
@@ -171,12 +171,13 @@ def test_the_mean_converges_below_the_limit_of_its_momentum_and_diverges_above_i
 def test_outer_momentum_needs_a_cycle_of_four_turns():
     """Each on its way for one local step at most: what `auto` sees to."""
     limits = [
-        MeanStabilityModel(fragments, 1, 0.5, 0.8).limit() for fragments in (1, 2, 3, MIN_FRAGMENTS)
+        MeanStabilityModel(fragments, 1, 0.5, 0.8).limit()
+        for fragments in (1, 2, 3, DEFAULT_FRAGMENTS)
     ]
     assert limits == sorted(limits)
     assert limits[0] < 0.1 < 2.5 < limits[-1]
     assert all(
-        MeanStabilityModel(MIN_FRAGMENTS * late, late, 0.5, 0.8).limit() > 2.5
+        MeanStabilityModel(DEFAULT_FRAGMENTS * late, late, 0.5, 0.8).limit() > 2.5
         for late in (2, 5, 10, 20)
     )
 

@@ -341,19 +341,6 @@ def test_a_write_that_keeps_the_norm_is_not_amplified():
     assert -1 - TRAINED / 2 < model.weight[3].mean() < -1 + TRAINED / 2
 
 
-@also_on_devices()
-@pytest.mark.slow
-def test_the_boost_does_not_amplify_a_write():
-    model, _ = train(
-        epoch_done=lambda rank: rank.model.weight.fill_(-100.0),
-        wire="fp32",
-        step_s=(0.4,) * 5,
-        steps=40,
-    )
-    # the boost adds three times the update
-    assert_trained_from(model.weight, -100.0, bound=4 * TRAINED)
-
-
 @pytest.mark.parametrize("writer", [0, 1])
 def test_a_write_of_the_leader_counts_and_that_of_another_rank_is_undone_with_a_warning(writer):
     def write(rank: Rank) -> None:
@@ -660,4 +647,6 @@ def test_a_write_after_every_short_epoch_does_not_slow_training_down(wire):
     model, warnings = train(epoch_done=halve, wire=wire, epochs=8, steps=8 * 25)
     # Under DDP, an epoch adds 0.25, so the weight approaches w = w / 2 + 0.25.
     assert model.weight.mean().item() == pytest.approx(0.5, rel=0.08)
-    assert warnings and all("without outer momentum" in warning for warning in warnings)
+    assert warnings and all(
+        "those parameters get no outer momentum" in warning for warning in warnings
+    )

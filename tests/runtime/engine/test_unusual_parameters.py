@@ -91,26 +91,6 @@ def test_rows_that_few_batches_touch_move_as_far_with_adagrad_as_under_ddp():
     assert model.weight.mean().item() == pytest.approx(reference.weight.mean().item(), rel=0.1)
 
 
-@pytest.mark.parametrize(
-    "kind", [torch.optim.Adagrad, torch.optim.RMSprop, torch.optim.AdamW, torch.optim.SparseAdam]
-)
-def test_a_large_table_of_which_a_batch_touches_few_rows_gets_a_higher_learning_rate(kind):
-    def distance(rows: int) -> float:
-        def create() -> tuple[nn.Module, torch.optim.Optimizer]:
-            is_sparse = kind in (torch.optim.Adagrad, torch.optim.SparseAdam)
-            model = nn.Embedding.from_pretrained(
-                torch.zeros(rows, 1), freeze=False, sparse=is_sparse
-            )
-            return model, kind(model.parameters(), lr=0.01)
-
-        model, _ = train(
-            create, lambda model, _: -model(torch.arange(8)).sum(), wire="fp32", steps=20
-        )
-        return model.weight[0].item()
-
-    assert distance(rows=256) / distance(rows=8) == pytest.approx(2**0.25, rel=0.05)
-
-
 @pytest.mark.slow
 def test_a_complex_parameter_learns_exactly_like_its_real_and_imaginary_parts():
     def final_weight(initial: torch.Tensor) -> torch.Tensor:

@@ -45,7 +45,7 @@ def train(model, optimizer, averaging) -> None:
         optimizer.zero_grad()
 
 
-def launch(dtypes, samples=120, wire="fp32", **options) -> list:
+def launch(dtypes, samples=120, wire="fp32", lr=0.002, **options) -> list:
     """Returns the model and the averaging of each rank, or what it has raised."""
     network = ScriptedNetwork(len(dtypes), deliver_at_once=True)
     models = [Model(dtype, seed) for seed, dtype in enumerate(dtypes)]
@@ -56,6 +56,7 @@ def launch(dtypes, samples=120, wire="fp32", **options) -> list:
     def rank(r):
         optimizer = torch.optim.SGD(models[r].parameters(), lr=0.002, momentum=0.9)
         with lasgd.attach(models[r], optimizer, group=network.group(r), **options) as averaging:
+            optimizer.param_groups[0]["lr"] = lr  # in place of that of a checkpoint
             train(models[r], optimizer, averaging)
         return models[r], averaging
 
@@ -92,10 +93,12 @@ def test_float64_on_only_one_rank_is_refused():
 def test_a_checkpoint_is_resumed_in_other_precisions(tmp_path, equal_speeds):
     before = raise_any(launch([FP32, FP32], samples=120, run=tmp_path))
     assert read_run(tmp_path).replicas_identical is True
-    after = raise_any(launch([BF16, FP32], samples=140, run=tmp_path))
+    after = raise_any(launch([BF16, FP32], samples=140, lr=0.0, run=tmp_path))
     assert [averaging.runtime.run_state.resumed_samples >= 120 for _, averaging in after] == [1, 1]
     assert_rounded(after[0][0], after[1][0])
-    assert loss(after[0][0]) < 1.5 * loss(before[0][0])
+    # Without steps, the parameters are those of the checkpoint, up to the rounding to 16 bits.
+    resumed, saved = (list(each.parameters()) for each in (after[1][0], before[0][0]))
+    torch.testing.assert_close(resumed, saved, rtol=torch.finfo(BF16).eps, atol=1e-6)
     assert read_run(tmp_path).replicas_identical is None  # they cannot be compared bit for bit
 
 
@@ -111,8 +114,8 @@ def test_all_initial_ranks_take_the_outer_momentum_that_16_bits_need():
             averaging.stop(final_average=True)
             return [override.outer_momentum_of(layer.weight) for layer in layers[r]]
 
-    reduced = round(1 - 2 ** (-3 / 8), 9)
-    assert raise_any(wait_all([lambda: momenta(0), lambda: momenta(1)])) == [[reduced, 0.65]] * 2
+    reduced = pytest.approx(1 - 2 ** (-3 / 8))
+    assert raise_any(wait_all([lambda: momenta(0), lambda: momenta(1)])) == [[reduced, 0.5]] * 2
 
 
 def test_a_rank_with_another_dtype_joins_and_gets_the_frozen_weights(monkeypatch):

@@ -56,7 +56,7 @@ config = lasgd.AveragingConfig(checkpoint_every_s=1.0)
 averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=8, run="run", config=config)
 if dist.get_rank() == 0:
     assert (
-        averaging.runtime.replica.hooks.momentum_limit(
+        averaging.runtime.replica.hooks.outer_momentum(
             averaging.runtime.replica.layout.slots[0].tensor()
         )
         > 0

@@ -26,7 +26,7 @@ from helpers import (
 from lasgd.common.errors import ConfigurationError
 from lasgd.core.agreement.run_state import EndReason
 from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.runtime.optimizer.hyperparameters import MAX_BYPASSED_STEPS
+from lasgd.runtime.optimizer.override import MAX_BYPASSED_STEPS
 from lasgd.runtime.optimizer.step_hooks import WARN_AFTER_STEPS
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork

@@ -53,9 +53,7 @@ def run_round(averagings) -> None:
     ]
     mean = sum(sent.values for sent in inputs) / sum(sent.weight for sent in inputs)
     for averaging, fragment, sent in zip(averagings, fragments, inputs, strict=True):
-        averaging.runtime.replica.correct(
-            fragment, sent, AllReduceResult(mean), averaging.runtime.algorithm.outer_momentum
-        )
+        averaging.runtime.replica.correct(fragment, sent, AllReduceResult(mean), momentum=None)
 
 
 def generators():
@@ -161,11 +159,11 @@ def test_a_warm_up_that_begins_later_on_one_rank_causes_no_reset():
 def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_them(caplog):
     def make():
         model = nn.ParameterList(nn.Parameter(torch.zeros(4, 2)) for _ in range(3))
-        sgd, adamw, rmsprop = ([parameter] for parameter in model)
+        sgd, adamw, adafactor = ([parameter] for parameter in model)
         return model, [
             torch.optim.SGD(sgd, 0.1, 0.9),
             torch.optim.AdamW(adamw),
-            torch.optim.RMSprop(rmsprop),
+            torch.optim.Adafactor(adafactor),
         ]
 
     pairs = [make(), make()]
@@ -178,14 +176,13 @@ def test_each_parameter_group_has_its_own_outer_momentum_and_the_leader_logs_the
                 run_round(averagings)
         averagings[0].runtime.replica.merge()
     assert [parameter.unique().item() for parameter in pairs[0][0]] == pytest.approx(
-        [1.8, 1.65, 1.0]
+        [1 + 0.9**4, 1.5, 1.0]
     )
     assert caplog.messages == [
-        "lasgd on 2 ranks: each rank steps SGD with lr x 1, momentum 0.9 -> 0.5, "
-        "outer momentum 0.8; "
-        "AdamW with lr x 0.454, betas (0.9, 0.999) -> (0.5, 0.999), weight_decay 0.01 -> 0.007711, "
-        "outer momentum 0.65; RMSprop with lr x 1.3, outer momentum 0. Pass adapt_steps=False to "
-        "use your values unchanged"
+        "with dense rounds and a cycle of 4 steps, each of 2 replicas steps SGD with lr x 1.72, "
+        "momentum 0.9 -> 0.5, outer momentum 0.656; AdamW with lr x 0.648, betas (0.9, 0.999) -> "
+        "(0.5, 0.999), weight_decay 0.01 -> 0.00771, outer momentum 0.5; Adafactor with your "
+        "hyperparameters"
     ]
 
 
@@ -212,9 +209,9 @@ def last_step_sizes(uses: list[bool], local: bool = False) -> list[float]:
 
 
 def test_only_an_irregularly_used_parameter_takes_longer_steps_and_a_local_one_takes_the_users():
-    usual = 2**0.375 * 0.35
+    usual = 2**0.375 * 0.5
     irregular = [step in (20, 50, 95, 99) for step in range(100)]
-    assert last_step_sizes(irregular) == pytest.approx([usual, 1.53 * usual])
+    assert last_step_sizes(irregular) == pytest.approx([usual, 1.53 * usual], rel=0.01)
     assert last_step_sizes([step % 10 == 9 for step in range(100)]) == pytest.approx(
         [usual, usual], rel=0.01
     )
@@ -270,7 +267,7 @@ def test_probing_an_optimizer_that_updates_in_place_changes_neither_the_weights_
 
     models = [small_model() for _ in range(3)]
     pairs = [(model, Custom(model.parameters(), 0.1)) for model in models]
-    with attached(pairs[:2], fragments=1) as averagings:
+    with attached(pairs[:2], fragments=1, algorithm_settings={"outer_momentum": 0.0}) as averagings:
         for step in range(10):
             expected = values(models[2])
             train_step(*pairs[0], step)

@@ -46,7 +46,11 @@ def train_in_turns(loaders, **options):
         averaging.stop()
         averaging.finish()
         assert optimizer.param_groups[0]["lr"] == 1e-3 and not model._forward_pre_hooks
-        return rates[-1] / 1e-3
+        return (
+            rates[-1]
+            / 1e-3
+            / (1 - averaging.runtime.workers.override.outer_momentum_of(model.bias))
+        )
 
     options["config"] = lasgd.AveragingConfig(steps_per_round=1e-6)
     return raise_any(wait_all([lambda r=r: rank(r) for r in range(2)]))

@@ -68,8 +68,6 @@ class Workload:
     """The steps of one process that have an element, a power of two. Later ones change nothing."""
     matrix_size: int = 0
     """The size of a square matrix with real gradients, whose values depend on all rounding."""
-    boost: float | None = None
-    """The boost of that matrix, or None for the default."""
 
 
 class StepSetModel(torch.nn.Module):
@@ -137,7 +135,6 @@ def train(
     model = StepSetModel(workload.max_steps, process, workload.matrix_size).to(current_device())
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=workload.momentum)
     config = lasgd.AveragingConfig(
-        algorithm_settings=None if workload.boost is None else {"boost": workload.boost},
         wire=workload.wire,
         fragments=workload.fragments,
         steps_per_round=workload.steps_per_round,

@@ -42,7 +42,7 @@ OUTAGE_S = 5.0
 """The lighthouse counts as unreachable after this long without an answer."""
 RETRY_INTERVAL_S = 0.2
 WARN_AFTER_FAILURES = 10
-STARTUP_TOPICS = ("data", "settings", "outer")
+STARTUP_TOPICS = ("data", "settings", "precisions")
 """The exchanges whose values a joining rank compares with those of the initial members."""
 RUN_ENDED_MESSAGE = "the run has ended without this rank"
 

@@ -170,13 +170,14 @@ class RoundFormat:
         """The share of its unsent progress that a rank discards in the next round."""
         if not isinstance(self.codec, SparseCodec) or self.controller.is_probing:
             return 0.0
-        return unsent_decay(self.cycle_steps)
+        return unsent_decay(self.controller.fragments * self.round_steps)
 
     @property
-    def cycle_steps(self) -> float:
-        """The expected local steps from one round of a fragment to its next, and at least 1."""
-        paced_steps = self.controller.fragments * self._pace.steps_per_round
-        return max(1.0, paced_steps, self._cycle_steps(self.controller.codec))
+    def round_steps(self) -> float:
+        """The expected local steps from one round to the next, due to the pace or to the link."""
+        controller = self.controller
+        load = controller.size_ratio(controller.codec) / controller.fragments
+        return max(self._pace.steps_per_round, controller.times.duration(load))
 
     @property
     def transfer_s(self) -> float:

@@ -360,15 +360,18 @@ class SharedRunState:
         """Lets the rounds divide a dataset among the ranks, starting from `schedule`."""
         self.sample_schedule = schedule
 
-    def conditions(self, counters: RankCounters) -> Conditions:
-        """Returns what the update rule needs to know about the run and a rank. Thread-safe."""
+    def conditions(self, counters: RankCounters, fragments: int) -> Conditions:
+        """Returns what the update rule needs to know about the run and a rank. Thread-safe.
+
+        `fragments` is their actual number, which in a tiny model is below the requested one.
+        """
         lr_scale = self.speeds.lr_scale(counters.rank)
         if self.shard_weighting is not None:
             lr_scale = self.shard_weighting.scale(counters.rank)
         return Conditions(
             ranks=self.speeds.effective_ranks(self.members),
             members=self.world_size,
-            cycle_steps=self.round_format.cycle_steps,
+            cycle_steps=max(1.0, fragments * self.round_format.round_steps),
             is_sparse=self.round_format.is_sparse,
             lr_scale=lr_scale,
             is_by_shard=self.shard_weighting is not None,

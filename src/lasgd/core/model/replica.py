@@ -272,7 +272,7 @@ class Replica:
         fragment: ModelFragment,
         sent: AllReduceInput,
         outcome: Outcome,
-        momentum: float = 0.0,
+        momentum: float | None = 0.0,
         updating_share: float = 1.0,
     ) -> None:
         """Turns a round's mean m into a pending correction, which the next `merge` applies.
@@ -286,7 +286,7 @@ class Replica:
             fragment: The fragment that the round has averaged.
             sent: This rank's snapshot s. If its weight is 0, the rank recovers from m instead.
             outcome: The round's result, which holds m. A failure changes nothing.
-            momentum: The outer momentum beta, unless `sent` has `momenta`.
+            momentum: As in `snapshot_of_copy`, unless `sent` has its `momenta` already.
             updating_share: The fraction of the contributing ranks that sent an update. Only
                 they add outer momentum, with beta / updating_share, so that the mean gets beta.
         """

@@ -128,9 +128,17 @@ def find_family(optimizer: Optimizer) -> Family | None:
     family = by_variable.get(type(optimizer).__name__)
     if family is None and hasattr(optimizer, "lasgd_family"):
         family = _family_named(optimizer.lasgd_family, "lasgd_family")  # pyright: ignore
-    family = family or _family_of_class(optimizer) or by_variable.get("")
-    if family is not None:
-        _check_groups(optimizer, family)
+    if family is None:
+        of_class = _family_of_class(optimizer)
+        # A subclass may have other groups than its base, and then has no family.
+        if of_class is not None and not _find_misfit(optimizer, of_class):
+            return of_class
+        family = by_variable.get("")
+    if family is not None and (misfit := _find_misfit(optimizer, family)):
+        raise ConfigurationError(
+            f"the optimizer family {family.name!r} does not fit {type(optimizer).__name__}, whose "
+            f"{misfit}. Name another family, or 'unchanged' (docs/how-to/optimizers.md)"
+        )
     return family
 
 
@@ -172,20 +180,17 @@ def _family_of_class(optimizer: Optimizer) -> Family | None:
     family = next((CLASSES[name] for name in names if name in CLASSES), None)
     if family is ADAM and getattr(optimizer, "adam_w_mode", False):  # apex and DeepSpeed
         return ADAMW
-    if family is ADAFACTOR and optimizer.defaults["relative_step"]:  # it then ignores `lr`
+    if family is ADAFACTOR and optimizer.defaults.get("relative_step"):  # it ignores `lr`
         return UNCHANGED
     return family
 
 
-def _check_groups(optimizer: Optimizer, family: Family) -> None:
+def _find_misfit(optimizer: Optimizer, family: Family) -> str:
+    """Describes a group that lacks a key which the `family` needs, or returns ""."""
     if family is UNCHANGED:
-        return
+        return ""
     for index, group in enumerate(optimizer.param_groups):
         for keys in filter(None, (("lr",), family.keys)):
             if all(group.get(key) is None for key in keys):
-                raise ConfigurationError(
-                    f"the optimizer family {family.name!r} does not fit "
-                    f"{type(optimizer).__name__}, whose parameter group {index} has no "
-                    f"{' or '.join(map(repr, keys))}. Name another family, or 'unchanged' "
-                    "(docs/how-to/optimizers.md)"
-                )
+                return f"parameter group {index} has no {' or '.join(map(repr, keys))}"
+    return ""

@@ -274,7 +274,8 @@ class SimulatedRun:
                 "rank holds NaN or Inf, so no mean is left to recover from. Lower the learning "
                 "rate or lengthen the warm-up"
             )
-        conditions = run_state.conditions(self._replicas[0].counters)
+        replica = self._replicas[0]
+        conditions = run_state.conditions(replica.counters, len(replica.fragments))
         print_line(f"In the end, each rank stepped {self._describe_rule(conditions)}")
 
     def write_results(self) -> None:

@@ -156,7 +156,7 @@ def adapt_optimizers(
     counters = replica.counters
     override = HyperparameterOverride(
         optimizers,
-        partial(run_state.conditions, counters),
+        partial(run_state.conditions, counters, len(replica.fragments)),
         algorithm.outer_momentum,
         on_clipping=counters.record_clipping,
     )

@@ -37,7 +37,8 @@ class LoopSync(RuntimeComponent):
 
     def conditions(self) -> Conditions:
         """Returns the values that determine the hyperparameters of this rank's next local step."""
-        return self._context.run_state.conditions(self._context.counters)
+        context = self._context
+        return context.run_state.conditions(context.counters, len(context.replica.fragments))
 
     def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
         """Returns whether the corrections of these fragments may be applied now."""

@@ -204,7 +204,7 @@ class NodeSync(LoopSync):
         news = {
             "steps": math.ceil(SYNC_PERIOD_S / step_s),
             "run": run_state.state_dict(),
-            "conditions": list(run_state.conditions(counters)),
+            "conditions": list(super().conditions()),
             "applied": list(self._applied),
             "has_recovered": self._has_recovered,
         }

@@ -76,8 +76,8 @@ class HyperparameterOverride(RuntimeComponent):
         # Clipping does not change the steps of an optimizer that normalizes them.
         self._clipped = next(filter(self._is_proportional, optimizers), None)
 
-        # The user's values in each group, while they are overridden.
-        self._originals: dict[Optimizer, list[dict[str, Any]]] = {}
+        # While they are overridden: the user's values in each group, and its local learning rate.
+        self._originals: dict[Optimizer, list[tuple[dict[str, Any], Any]]] = {}
         # The outer momentum that suits the latest step of each group.
         self._momenta: dict[_GroupKey, float] = {}
         # The group of each parameter, under both its id and its memory key.
@@ -174,7 +174,7 @@ class HyperparameterOverride(RuntimeComponent):
             overrides, self._momenta[key] = derive_update(self._families[optimizer], group, own)
             if splits and overrides and group["params"]:
                 overrides = self._split_group(optimizer, group, own, written)
-            originals.append({name: group[name] for name in overrides})
+            originals.append(({name: group[name] for name in overrides}, overrides.get("lr")))
             group.update(overrides)
 
     def _register_parameters(self, key: _GroupKey, parameters: Sequence[Tensor]) -> None:
@@ -223,6 +223,8 @@ class HyperparameterOverride(RuntimeComponent):
     # After a step
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if optimizer not in self._originals:  # hooks run twice if `step` calls `super().step`
+            return
         self._restore(optimizer)
         if optimizer is self._clipped:
             self._clipping.measure()
@@ -240,7 +242,11 @@ class HyperparameterOverride(RuntimeComponent):
         groups = optimizer.param_groups
         # The list is changed in place, because the script may hold a reference to it.
         groups[:] = [group for group in groups if TEMPORARY not in group]
-        for group, values in zip(groups, originals, strict=False):
+        for group, (values, local_lr) in zip(groups, originals, strict=False):
+            if "lr" in values and group["lr"] is not local_lr and not is_from_torch(optimizer):
+                # Its step has a schedule of its own, so outer momentum would amplify full steps.
+                self._families[optimizer] = families.UNCHANGED
+                del values["lr"]
             group.update(values)
 
 

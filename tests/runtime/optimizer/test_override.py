@@ -7,13 +7,11 @@ import copy
 import pytest
 import torch
 
-from helpers import needs_muon
-from lasgd.core.status.weighting import LocalScaling
-from lasgd.core.update_rule.outer_momentum import ADAM_LR_EXPONENT
-from lasgd.runtime.optimizer.hyperparameters import HyperparameterOverride
+from lasgd.core.update_rule.hyperparameters import NOISE_EXPONENT, Conditions
+from lasgd.runtime.optimizer.override import HyperparameterOverride
 
-RANKS = 2 ** (1 / ADAM_LR_EXPONENT)
-"""So many that Adam's steps are twice as long."""
+CONDITIONS = Conditions(ranks=2 ** (1 / NOISE_EXPONENT), members=8)
+"""So many ranks that Adam's steps are twice as long."""
 
 
 def made(kind, **options):
@@ -32,7 +30,7 @@ def stepped(weight, optimizer, steps=4):
     ("kind", "users", "ranks_own"),
     [
         (torch.optim.SGD, {"lr": 0.1, "momentum": 0.9}, {"lr": 0.1, "momentum": 0.5}),
-        (torch.optim.SGD, {"lr": 0.1}, {"lr": 0.1}),
+        (torch.optim.SGD, {"lr": 0.1}, {"lr": 0.02}),
         (
             torch.optim.AdamW,
             {"lr": 0.1, "betas": (0.9, 0.99), "weight_decay": 0.2},
@@ -50,32 +48,16 @@ def test_an_optimizer_steps_as_one_that_was_made_with_a_ranks_hyperparameters(
 ):
     weight, optimizer = made(kind, **users)
     before = copy.deepcopy({name: optimizer.param_groups[0][name] for name in users})
-    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
+    HyperparameterOverride([optimizer], lambda: CONDITIONS, outer_momentum=0.8)
     reference = stepped(*made(kind, **ranks_own))
     assert torch.allclose(stepped(weight, optimizer), reference, rtol=1e-6)
     assert {name: optimizer.param_groups[0][name] for name in users} == before
 
 
-@pytest.mark.parametrize(
-    ("scaling", "momentum"),
-    [
-        (LocalScaling(2), 0.6),
-        (LocalScaling(2, is_boost_delayed=True), 0.8),
-        (LocalScaling(2, is_sparse=True), 0.8),
-        (LocalScaling(8, is_sparse=True), 0.6),
-    ],
-)
-def test_few_ranks_give_up_local_momentum_only_while_they_have_the_boost(scaling, momentum):
-    weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
-    HyperparameterOverride([optimizer], lambda: scaling, outer_momentum=0.5, boost=3.0)
-    reference = stepped(*made(torch.optim.SGD, lr=0.1, momentum=momentum))
-    assert torch.equal(stepped(weight, optimizer), reference)
-
-
 def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
     weight, optimizer = made(torch.optim.AdamW, lr=0.8, weight_decay=0.0)
     # 2 * 0.5: the learning rate stays
-    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.5)
+    HyperparameterOverride([optimizer], lambda: CONDITIONS, outer_momentum=0.5)
     schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     lengths = []
     for _ in range(3):
@@ -90,7 +72,7 @@ def test_schedulers_change_the_users_hyperparameters_and_steps_follow():
 
 def test_users_get_their_hyperparameters_back_after_a_step_that_failed():
     weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
-    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
+    HyperparameterOverride([optimizer], lambda: CONDITIONS, outer_momentum=0.8)
 
     def closure():
         raise RuntimeError("the loss is gone")
@@ -109,7 +91,7 @@ def test_a_closure_sees_and_sets_the_users_learning_rate_and_the_step_adapts_it(
         made(torch.optim.Adam, lr=0.2),
     )
     for each in (optimizer, plain):
-        HyperparameterOverride([each], lambda: LocalScaling(RANKS), outer_momentum=0.8)
+        HyperparameterOverride([each], lambda: CONDITIONS, outer_momentum=0.8)
 
     def closure():
         assert optimizer.param_groups[0]["lr"] == 0.1
@@ -125,7 +107,7 @@ def test_a_closure_sees_and_sets_the_users_learning_rate_and_the_step_adapts_it(
 def test_a_learning_rate_in_a_tensor_is_the_users_again_after_the_step():
     rate = torch.tensor(0.1)
     weight, optimizer = made(torch.optim.AdamW, lr=rate, foreach=False, capturable=False)
-    HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
+    HyperparameterOverride([optimizer], lambda: CONDITIONS, outer_momentum=0.8)
     stepped(weight, optimizer)
     assert optimizer.param_groups[0]["lr"] is rate
     assert rate == 0.1
@@ -133,7 +115,7 @@ def test_a_learning_rate_in_a_tensor_is_the_users_again_after_the_step():
 
 def test_closed_it_leaves_the_optimizer_alone():
     weight, optimizer = made(torch.optim.SGD, lr=0.1, momentum=0.9)
-    steps = HyperparameterOverride([optimizer], lambda: LocalScaling(RANKS), outer_momentum=0.8)
+    steps = HyperparameterOverride([optimizer], lambda: CONDITIONS, outer_momentum=0.8)
     steps.close()
     steps.close()
     assert torch.equal(
@@ -141,28 +123,57 @@ def test_closed_it_leaves_the_optimizer_alone():
     )
 
 
-@pytest.mark.parametrize(
-    ("kind", "options", "dtype", "gain"),
-    [
-        (torch.optim.AdamW, {}, torch.float32, 1.75),
-        (torch.optim.AdamW, {}, torch.bfloat16, 1.0),
-        pytest.param(getattr(torch.optim, "Muon", None), {}, torch.float32, 1.0, marks=needs_muon),
-        (torch.optim.SGD, {"momentum": 0.9}, torch.float32, 1.0),
-    ],
-)
-def test_sparse_rounds_shorten_only_adams_steps_and_by_their_extra_gain(kind, options, dtype, gain):
-    def local_lr(is_sparse: bool, ranks: int = 4) -> tuple[float, float]:
-        weight = torch.nn.Parameter(torch.ones(2, 2, dtype=dtype))
-        weight.grad = torch.ones_like(weight)
-        optimizer, lrs = kind([weight], lr=0.1, **options), []
-        scaling = LocalScaling(ranks, is_sparse=is_sparse)
-        override = HyperparameterOverride([optimizer], lambda: scaling, outer_momentum=0.65)
-        optimizer.register_step_pre_hook(lambda *_: lrs.append(optimizer.param_groups[0]["lr"]))
-        optimizer.step()
-        return lrs[0], override.extra_gain()
+class Foreign(torch.optim.Optimizer):
+    """Records the groups with which it steps."""
 
-    dense_lr, dense_gain = local_lr(is_sparse=False)
-    assert dense_gain == 1.0
-    assert local_lr(is_sparse=True) == pytest.approx((dense_lr / gain, gain))
-    if gain > 1:  # more ranks do not lengthen the steps again
-        assert local_lr(is_sparse=True, ranks=16) == pytest.approx((dense_lr / gain, gain))
+    lasgd_family = "adamw"
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 1.0, "betas": (0.9, 0.99)})
+
+    def step(self, closure=None):
+        self.used = [(group["lr"], len(group["params"])) for group in self.param_groups]
+
+
+class Subclass(torch.optim.AdamW):
+    def __init__(self, parameters):
+        super().__init__(parameters, lr=1.0)
+
+    step = Foreign.step
+
+
+@pytest.mark.parametrize(
+    ("kind", "used", "momentum"), [(Subclass, [(0.5, 2), (2.0, 1)], 0.75), (Foreign, [(2.0, 3)], 0)]
+)
+def test_a_written_parameter_takes_full_steps_alone_or_else_with_its_group(kind, used, momentum):
+    named = {name: torch.nn.Parameter(torch.ones(2)) for name in "abc"}
+    optimizer = kind(named.values())
+    conditions = CONDITIONS._replace(written=["b"])
+    override = HyperparameterOverride([optimizer], lambda: conditions, parameters=named)
+    optimizer.step()
+    assert optimizer.used == [pytest.approx(group) for group in used]
+    assert override.outer_momentum_of(named["a"]) == momentum
+    assert optimizer.param_groups[0]["params"] == list(named.values())
+
+
+def test_an_optimizer_that_sets_its_own_learning_rate_keeps_it_and_gets_no_outer_momentum():
+    class Scheduled(torch.optim.SGD):
+        def step(self, closure=None):
+            self.param_groups[0]["lr"] = 0.25
+            return super().step(closure)
+
+    reference = stepped(*made(torch.optim.SGD, lr=0.25))
+    weight, optimizer = made(Scheduled, lr=1.0)
+    override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    assert torch.equal(stepped(weight, optimizer), reference)
+    assert override.outer_momentum_of(weight) == 0
+
+
+def test_an_unknown_class_is_left_unchanged_and_the_description_says_how_to_name_it():
+    weights = [torch.nn.Parameter(torch.ones(2)) for _ in range(2)]
+    optimizers = [torch.optim.Rprop(weights[:1]), torch.optim.AdamW(weights[1:])]
+    override = HyperparameterOverride(optimizers, lambda: CONDITIONS)
+    assert list(map(override.outer_momentum_of, weights)) == [0, 0.75]
+    description = override.describe(CONDITIONS)
+    assert "LASGD_OPTIMIZER_FAMILY=Rprop=FAMILY" in description
+    assert "AdamW with lr x 0.5, betas (0.9, 0.999) -> (0.5, 0.999)" in description

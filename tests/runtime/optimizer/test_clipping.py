@@ -1,0 +1,68 @@
+"""The factor of active clipping is measured, and nothing else is taken for clipping."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch.nn.utils import clip_grad_norm_
+
+from lasgd.core.update_rule.hyperparameters import Conditions
+from lasgd.runtime.optimizer.override import HyperparameterOverride
+
+
+class ClippingSgd(torch.optim.SGD):
+    def step(self, closure=None):
+        clip_grad_norm_(self.param_groups[0]["params"], 0.5)
+        return super().step(closure)
+
+
+def measured_factor(treat, kind=torch.optim.SGD, has_closure=False, **options) -> float:
+    """Trains with gradients whose norm is between 1 and 1.1, after `treat(weights, step)`."""
+    weights = [torch.nn.Parameter(torch.zeros(8)) for _ in range(2)]
+    optimizer = kind(weights, lr=0.1, **options)
+    factors = []
+    HyperparameterOverride([optimizer], lambda: Conditions(8, 8), on_clipping=factors.append)
+    for step in range(20):
+
+        def closure(step=step):
+            optimizer.zero_grad()
+            ((1 + step / 200) / 4 * torch.cat(weights).sum()).backward()
+            treat(weights, step)
+
+        if has_closure:
+            optimizer.step(closure)
+        else:
+            closure()
+            optimizer.step()
+    return factors[-1]
+
+
+def clip_at(limit):
+    return lambda weights, step: clip_grad_norm_(weights, limit)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"has_closure": True}, {"momentum": 0.9, "nesterov": True, "foreach": True}],
+    ids=["loop", "closure", "step that overwrites gradients"],
+)
+def test_active_clipping_is_measured(options):
+    assert 2 < measured_factor(clip_at(0.5), **options) < 2.2
+
+
+def test_clipping_within_the_step_is_measured():
+    assert 2 < measured_factor(lambda *_: None, ClippingSgd) < 2.2
+
+
+def divide(weights, step):
+    for weight in weights:
+        weight.grad /= 1024 + step
+
+
+def clip_at_first(weights, step):
+    clip_grad_norm_(weights, 0.5 if step < 14 else 10)
+
+
+@pytest.mark.parametrize("treat", [clip_at(10), divide, clip_at_first])
+def test_inactive_clipping_and_other_divisions_do_not_count(treat):
+    assert measured_factor(treat) == 1
