@@ -5,7 +5,7 @@
     python benchmarks/census/optimizers.py --jobs 2
 
 Each trains the census's perceptron for characters, with the best learning rate of DDP. Classes that
-lasgd leaves unchanged also run with the nearest other family.
+keep their hyperparameters also run with the nearest other family.
 """
 
 from __future__ import annotations
@@ -68,7 +68,9 @@ CANDIDATES = {
     ),
     "lion_pytorch.Lion": _LION,
     "prodigyopt.Prodigy": Candidate(1.0, other_family="adamw"),
-    "schedulefree.AdamWScheduleFree": Candidate(0.04, {"warmup_steps": 20}, "adamw"),
+    "schedulefree.AdamWScheduleFree": Candidate(0.02, {"warmup_steps": 20}, "unchanged"),
+    "schedulefree.RAdamScheduleFree": Candidate(0.04, {}),
+    "schedulefree.SGDScheduleFree": Candidate(2.0, {"warmup_steps": 20}),
     "ultralytics.optim.MuSGD": Candidate(
         0.1, {"momentum": 0.9, "nesterov": True, "muon": 0.2, "sgd": 1.0}, "muon", True
     ),

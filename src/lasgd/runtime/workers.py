@@ -326,6 +326,8 @@ class RankWorkers:
         # The algorithm applies the pending corrections, and hands over the next fragments.
         self.steps.step_done(time.perf_counter(), skipped)
         self.write_monitor.step_done()
+        if self.override is not None:
+            self.override.follow_corrections()
         if self.context.counters.local_steps in DESCRIBED_STEPS:
             self._describe_rule(self.sync.conditions())
 

@@ -28,7 +28,8 @@ class Family(NamedTuple):
     is_normalized: bool
     """Whether the length of a step barely depends on the size of the gradient."""
     momentum: Literal["sum", "average", "none"]
-    """Whether the momentum sums gradients, which lengthens the steps, or averages them."""
+    """Whether the momentum sums gradients, which lengthens the steps, or averages them. With
+    "none", the rule changes no hyperparameter."""
     decouples_decay: bool
     """Whether a step multiplies the weights by 1 - lr * weight_decay, unless a group says so."""
     keys: tuple[str, ...] = ()
@@ -41,15 +42,14 @@ RMSPROP = Family("rmsprop", True, "sum", decouples_decay=False)
 ADAM = Family("adam", True, "average", decouples_decay=False, keys=("betas",))
 ADAMW = ADAM._replace(name="adamw", decouples_decay=True)
 ADAFACTOR = ADAMW._replace(name="adafactor", keys=())
+LAMB = ADAMW._replace(name="lamb")
 LION = ADAMW._replace(name="lion")
 MUON = ADAMW._replace(name="muon", keys=("momentum", "betas"))
 UNCHANGED = Family("unchanged", False, "none", decouples_decay=False)
 """The optimizer steps with the user's values, and its parameters get no outer momentum."""
+SCHEDULE_FREE = UNCHANGED._replace(name="schedule_free", keys=("k",))
+"""Like UNCHANGED, but corrections also reach its state (runtime/optimizer/schedule_free.py)."""
 
-FAMILIES = {
-    family.name: family
-    for family in (SGD, SGDW, RMSPROP, ADAM, ADAMW, ADAFACTOR, LION, MUON, UNCHANGED)
-}
 
 _CLASS_NAMES = {
     SGD: {
@@ -69,17 +69,21 @@ _CLASS_NAMES = {
     },
     ADAMW: {
         "torch": "AdamW",
-        "apex": "FusedLAMB",
         # The classes that bitsandbytes calls Adam decouple the weight decay too.
         "bitsandbytes": (
             "Adam Adam8bit Adam32bit PagedAdam PagedAdam8bit PagedAdam32bit AdamW AdamW8bit "
-            "AdamW32bit PagedAdamW PagedAdamW8bit PagedAdamW32bit LAMB LAMB8bit LAMB32bit"
+            "AdamW32bit PagedAdamW PagedAdamW8bit PagedAdamW32bit"
         ),
-        "deepspeed": "FusedLamb",
-        "timm": "AdamWLegacy NAdamW RAdamLegacy AdamP Lamb",
+        "timm": "AdamWLegacy NAdamW RAdamLegacy AdamP",
         "torchao": "AdamW4bit AdamW8bit AdamWFp8 _AdamW",
     },
     ADAFACTOR: {"timm": "Adafactor", "transformers": "Adafactor"},
+    LAMB: {
+        "apex": "FusedLAMB",
+        "bitsandbytes": "LAMB LAMB8bit LAMB32bit",
+        "deepspeed": "FusedLamb",
+        "timm": "Lamb",
+    },
     LION: {
         "bitsandbytes": "Lion Lion8bit Lion32bit PagedLion PagedLion8bit PagedLion32bit",
         "deepspeed": "FusedLion DeepSpeedCPULion",
@@ -91,14 +95,15 @@ _CLASS_NAMES = {
         "deepspeed": "SingleDeviceMuon SingleDeviceMuonWithAuxAdam",
         "timm": "Muon",
     },
+    SCHEDULE_FREE: {"schedulefree": "AdamWScheduleFree RAdamScheduleFree SGDScheduleFree"},
     # The steps of these classes are not proportional to `lr`, or it scales two unlike updates.
     UNCHANGED: {
         "torch": "Adafactor",
         "prodigyopt": "Prodigy",
-        "schedulefree": "AdamWScheduleFree",
         "ultralytics": "MuSGD",
     },
 }
+FAMILIES = {family.name: family for family in _CLASS_NAMES}
 CLASSES = {
     f"{package}.{name}": family
     for family, packages in _CLASS_NAMES.items()

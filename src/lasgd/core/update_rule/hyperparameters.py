@@ -24,7 +24,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from lasgd.core.update_rule.families import LION, MUON, UNCHANGED, Family
+from lasgd.core.update_rule.families import LAMB, LION, MUON, Family
 
 DRIFT = 0.5
 """The value of n (1 - beta)^2. The variance of a replica's distance from the mean, relative to the
@@ -39,8 +39,8 @@ MAX_MOMENTUM_CYCLES = 0.5
 outer update before the next. docs/explanation/theory.md has the limits of stability."""
 
 MAX_SLOW_MOMENTUM = 0.85
-"""The limit for Muon's momentum and Lion's beta2. Their steps lose most of the signal if the
-gradient is averaged over fewer steps ("slow momentum")."""
+"""The limit for Muon's momentum, LAMB's beta1 and Lion's beta2. These normalize their steps after
+the momentum, and lose most of the signal if it averages fewer gradients ("slow momentum")."""
 
 NOISE_EXPONENT = 3 / 8
 """An optimizer that normalizes its steps divides by the noise of one rank, which is up to n^(1/2)
@@ -126,7 +126,7 @@ def derive_update(family: Family, group: Hyperparameters, conditions: Conditions
     >>> derive_update(SGD, {"lr": 0.1, "momentum": 0.875}, Conditions(ranks=8, members=8))
     Update(local={'momentum': 0.5, 'lr': 0.1}, outer_momentum=0.75)
     """
-    if family is UNCHANGED:
+    if family.momentum == "none":
         local = {"lr": group["lr"] * conditions.lr_scale} if conditions.is_by_shard else {}
         return Update(local, outer_momentum=0.0)
 
@@ -229,8 +229,20 @@ def _local_momenta(
         beta1, beta2, *others = group["betas"]
         if family is LION:
             beta2 = min(beta2, MAX_SLOW_MOMENTUM)
-        local["betas"] = (min(beta1, limit), beta2, *others)
+        local["betas"] = (
+            min(beta1, MAX_SLOW_MOMENTUM if family is LAMB else limit),
+            beta2,
+            *others,
+        )
     return local
+
+
+def schedule_free_response(group: Hyperparameters, cycle_steps: float) -> float:
+    """Returns the share of a change of a schedule-free z that reaches the parameters in a cycle.
+
+    The share 1 - beta1 acts at once, and step number k moves the average x by 1 / k of the change.
+    """
+    return 1 - first_momentum(group) * (1 - 1 / (group["k"] + 1)) ** cycle_steps
 
 
 # The rounds

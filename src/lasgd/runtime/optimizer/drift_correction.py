@@ -35,7 +35,7 @@ from lasgd.core.status.rank_counters import RankRequestFlags
 from lasgd.core.status.weighting import ShardWeighting
 from lasgd.core.tensors.flat_layout import real_view
 from lasgd.core.tensors.fragment_views import FragmentViews
-from lasgd.core.update_rule.families import RMSPROP, UNCHANGED, Family, family_of
+from lasgd.core.update_rule.families import RMSPROP, Family, family_of
 from lasgd.core.update_rule.hyperparameters import first_momentum
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.optimizer.step_hooks import wrap_closure
@@ -123,7 +123,7 @@ class DriftCorrection(RuntimeComponent):
     @torch.no_grad()
     def _correct(self, optimizer: Optimizer, lr_scale: float) -> None:
         family = self._families[optimizer]
-        if family not in (RMSPROP, UNCHANGED):
+        if family is not RMSPROP and family.momentum != "none":
             for group in optimizer.param_groups:
                 # Without this rank's factor, all ranks divide by the same rate, so the h sum to 0.
                 lr = float(group["lr"]) / lr_scale

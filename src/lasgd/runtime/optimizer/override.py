@@ -19,6 +19,7 @@ from lasgd.core.update_rule.hyperparameters import Conditions, Hyperparameters, 
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.optimizer.clipping import ClippingMonitor
 from lasgd.runtime.optimizer.rare_gradients import GradientCounter
+from lasgd.runtime.optimizer.schedule_free import ScheduleFreeCorrection
 from lasgd.runtime.optimizer.step_hooks import register_step_hooks, wrap_closure
 
 MAX_BYPASSED_STEPS = 50
@@ -73,6 +74,11 @@ class HyperparameterOverride(RuntimeComponent):
         self._bypassed_steps = 0
         self._clipping = ClippingMonitor(optimizers)
         self._gradients = GradientCounter()
+        self._schedule_free = {
+            optimizer: ScheduleFreeCorrection(optimizer)
+            for optimizer, family in self._families.items()
+            if family is families.SCHEDULE_FREE
+        }
         # Clipping does not change the steps of an optimizer that normalizes them.
         self._clipped = next(filter(self._is_proportional, optimizers), None)
 
@@ -97,7 +103,7 @@ class HyperparameterOverride(RuntimeComponent):
 
     def _is_proportional(self, optimizer: Optimizer) -> bool:
         family = self._families[optimizer]
-        return family is not families.UNCHANGED and not family.is_normalized
+        return family.momentum == "sum" and not family.is_normalized
 
     def outer_momentum_of(self, parameter: Tensor) -> float:
         """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
@@ -138,6 +144,11 @@ class HyperparameterOverride(RuntimeComponent):
                 "attach for CUDA graphs and manual updates"
             )
 
+    def follow_corrections(self) -> None:
+        """Updates the optimizers' state after a step boundary. Otherwise the next step does it."""
+        for correction in self._schedule_free.values():
+            correction.apply(self._read_conditions().cycle_steps)
+
     # Before a step
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
@@ -149,6 +160,7 @@ class HyperparameterOverride(RuntimeComponent):
                 self._override(optimizer)
             return loss
 
+        self.follow_corrections()
         self._override(optimizer)
         return wrap_closure(args, kwargs, with_originals)
 
@@ -226,6 +238,8 @@ class HyperparameterOverride(RuntimeComponent):
         if optimizer not in self._originals:  # hooks run twice if `step` calls `super().step`
             return
         self._restore(optimizer)
+        if optimizer in self._schedule_free:
+            self._schedule_free[optimizer].save()
         if optimizer is self._clipped:
             self._clipping.measure()
             self._clipping.step_done()
