@@ -12,7 +12,8 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from shared import ddp_blocks, research_blocks, user_blocks
+from census import blocks as census_blocks
+from shared import ddp_blocks, research_blocks, rule_blocks, user_blocks
 from shared.markdown import table
 from shared.reporting import FOLDER, Result, read_results
 
@@ -34,12 +35,18 @@ def run_cards(results: Mapping[str, Result]) -> str:
 
 
 BLOCKS = {
+    "ablation": census_blocks.ablation,
+    "census": census_blocks.summary,
+    "census_hosts": census_blocks.hosts,
+    "census_optimizers": census_blocks.optimizers,
+    "census_tasks": census_blocks.tasks,
     "converged": research_blocks.converged,
     "ddp_launcher": ddp_blocks.launcher,
     "ddp_launcher_speeds": ddp_blocks.launcher_speeds,
     "ddp_overhead": ddp_blocks.overhead,
     "ddp_speeds": ddp_blocks.speeds,
     "ddp_trainers": ddp_blocks.trainers,
+    "families": rule_blocks.families,
     "faults": user_blocks.faults,
     "host_cost": user_blocks.host_cost,
     "imagenet": ddp_blocks.imagenet,
@@ -49,7 +56,6 @@ BLOCKS = {
         research_blocks.long_runs, methods=("lasgd", "plain_lasgd", "sync_fp16", "osgp")
     ),
     "overhead": user_blocks.overhead,
-    "paper_causes": research_blocks.paper_causes,
     "paper_clusters": research_blocks.paper_clusters,
     "paper_delays": research_blocks.paper_delays,
     "paper_headline": research_blocks.paper_headline,
@@ -59,6 +65,7 @@ BLOCKS = {
     "scaling": user_blocks.scaling,
     "shard_weighting": user_blocks.shard_weighting,
     "single_machine": research_blocks.single_machine,
+    "update_rule": rule_blocks.update_rule,
 }
 """The functions that write the blocks, by the names in the pages' markers."""
 

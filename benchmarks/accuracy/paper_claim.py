@@ -10,10 +10,9 @@ timing of ResNet-50. paper_claim_on_hosts.py runs the same comparison on real ma
     8-ranks     the same with 10 and 100 Gbit/s, with and without a straggler
     32-ranks    likewise
     default     `lasgd` with its defaults on all of those clusters
-    causes      two variants of `lasgd` on 32 ranks, where it loses accuracy
     delays      slower links
     additions   from plain LASGD to the default of `lasgd`, one addition at a time
-    alone       one machine, with and without outer momentum and the boost
+    alone       one machine, with and without outer momentum
 
 A learning rate is doubled or halved with the first seed, until both neighbors are less accurate.
 `tuned_as` says on which runs. Each run is stored when it ends and is not repeated, so the command
@@ -61,11 +60,11 @@ FIRST_LR = 0.4
 LR_SOURCES = {
     "fragments": "plain_lasgd",
     "outer_momentum": "sync_sgd",
-    "compression": "sync_sgd",
-    **dict.fromkeys(paper_setups.CAUSES, "sync_sgd"),
+    "lasgd": "sync_sgd",
 }
 """Our additions are not tuned. Users are told to keep the learning rate of synchronous SGD."""
 MIN_SYNCHRONOUS_TOP1 = 80
+MAX_BEHIND = 0.3
 
 
 def comparison(clusters: Sequence[Cluster], methods: Sequence[str], seed: int = 0) -> list[Setup]:
@@ -82,7 +81,6 @@ PARTS = {
     "8-ranks": comparison([each for each in CLUSTERS if each.ranks == 8], [*METHODS]),
     "32-ranks": comparison([each for each in CLUSTERS if each.ranks == 32], [*METHODS]),
     "default": [Setup("lasgd", cluster) for cluster in CLUSTERS],
-    "causes": [Setup(method, paper_setups.MANY_RANKS) for method in ("half_lr", "free_cpu")],
     "delays": comparison(paper_setups.BY_DELAY, ["plain_lasgd", *paper_setups.GOSSIP]),
     "additions": comparison([HEADLINE, paper_setups.SLOW_LINK], [*paper_setups.ADDITIONS]),
     "alone": [
@@ -144,7 +142,7 @@ class Experiment:
     def _tuned_run(self, setup: Setup) -> dict[str, Any]:
         trained = trained_as(setup)
         lr = self._best_lr(tuned_as(setup))
-        run = self._trial(trained, lr / 2 if setup.method == "half_lr" else lr)
+        run = self._trial(trained, lr)
         if trained != setup:
             duration = self._pool.submit(duration_s, setup, self._images)
             run = run | {"seconds": duration.result()}
@@ -176,7 +174,12 @@ class Experiment:
 
 
 def bars(runs: Runs) -> Iterator[Bar]:
-    """Yields the accuracy of synchronous SGD. How the methods compare is a result, not a bar."""
+    """Yields the accuracy of synchronous SGD, and how far the default is behind plain LASGD."""
+    for cluster in CLUSTERS:
+        plain, ours = (runs.get(str(Setup(each, cluster))) for each in ("plain_lasgd", "lasgd"))
+        if plain and ours and cluster.ranks == HEADLINE.ranks:
+            what = f"{cluster}: the default is behind plain LASGD by"
+            yield Bar(what, plain["top1"] - ours["top1"], at_most=MAX_BEHIND, unit=" points")
     for cluster in (HEADLINE, paper_setups.MANY_RANKS):
         if run := runs.get(str(Setup("sync_sgd", cluster))):
             what = f"top-1 of synchronous SGD on {cluster.ranks} ranks"

@@ -46,20 +46,12 @@ ADDITIONS = {
     "plain_lasgd": "plain LASGD",
     "fragments": "+ fragments",
     "outer_momentum": "+ outer momentum",
-    "compression": "+ compression",
-    "lasgd": "+ boost (since removed)",
+    "lasgd": "+ compression",
 }
 """Each of these methods has the additions of those before it."""
-CAUSES = {
-    "lasgd": "the default",
-    "half_lr": "with half the learning rate",
-    "free_cpu": "with rounds that cost no CPU time",
-}
-"""These variants show why the default loses accuracy in short runs on 32 ranks."""
 SINGLE_MACHINE = {
     "sync_sgd": "SGD",
     "outer_momentum": "SGD with outer momentum",
-    "lasgd": "SGD with outer momentum and the boost",
 }
 """The methods that also run on one rank."""
 

@@ -39,7 +39,6 @@ LATENCY_S = 25e-6
 _VARIANTS = {
     "fragments": (False, "fp32"),
     "outer_momentum": (True, "fp32"),
-    "compression": (True, "auto"),
     "lasgd": (True, "auto"),
 }
 """For the variants of `lasgd`, whether they adapt the steps, and their wire format."""

@@ -64,12 +64,6 @@ def paper_clusters(results: Mapping[str, Result]) -> str:
     return table(paper_report.rows(_paper_results(results), paper_setups.CLUSTERS, methods))
 
 
-def paper_causes(results: Mapping[str, Result]) -> str:
-    """Tabulates the variants of the default on 32 ranks."""
-    clusters = [paper_setups.MANY_RANKS]
-    return table(paper_report.rows(_paper_results(results), clusters, paper_setups.CAUSES))
-
-
 def paper_delays(results: Mapping[str, Result]) -> str:
     """Tabulates the same for ever slower links, with the first seed."""
     paper = _paper_results(results, SEEDS[:1])

@@ -1,0 +1,84 @@
+"""The generated tables of the census, in docs/results/census.md and docs/design/ablation.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from census import on_hosts
+from census.runs import ROWS, Row, geometric_mean
+from census.tasks import HELD_OUT, TASKS
+from census.variants import VARIANTS
+from shared.markdown import table
+from shared.reporting import Result
+from shared.stored_runs import Runs
+
+
+def _runs(results: Mapping[str, Result], name: str = "census") -> Runs:
+    return results[name]["figures"]["runs"]
+
+
+def _measured_rows(runs: Runs) -> list[Row]:
+    return [row for row in ROWS if row.seeds(runs)]
+
+
+def _format(efficiency: float | None) -> str:
+    return "-" if efficiency is None else f"{efficiency:.2f}"
+
+
+def summary(results: Mapping[str, Result]) -> str:
+    """Tabulates the worst task and the mean of each row that has been measured."""
+    runs = _runs(results)
+    rows = [["cluster", "seeds", "worst task", "mean", "mean of the held-out tasks"]]
+    for row in _measured_rows(runs):
+        by_task = row.efficiencies(runs)
+        worst = min(by_task, key=by_task.__getitem__)
+        held_out = row.efficiencies(runs, HELD_OUT)
+        means = [_format(geometric_mean(each.values())) for each in (by_task, held_out)]
+        rows.append([row.label, str(row.seeds(runs)), f"{by_task[worst]:.2f} (`{worst}`)", *means])
+    return table(rows)
+
+
+def tasks(results: Mapping[str, Result]) -> str:
+    """Tabulates the efficiency of each task, with the usual learning rate and length."""
+    runs = _runs(results)
+    columns = [row for row in _measured_rows(runs) if row.part not in ("rates", "long")]
+    rows = [["task", *(column.label for column in columns)]]
+    for task in TASKS:
+        cells = [_format(column.efficiencies(runs, [task]).get(task)) for column in columns]
+        rows.append([f"`{task}`, held out" if task in HELD_OUT else f"`{task}`", *cells])
+    return table(rows)
+
+
+def ablation(results: Mapping[str, Result]) -> str:
+    """Tabulates the efficiency of each variant beside that of the default rule."""
+    runs = _runs(results)
+    rows = [["variant", "task", "cluster", "seeds", "default", "variant"]]
+    for name, variant in VARIANTS.items():
+        for case in variant.cases:
+            changed = replace(case, variant=name)
+            cells = [_format(each.efficiency(runs)) for each in (case, changed)]
+            seeds = str(len(changed.losses(runs)))
+            rows.append([name, f"`{case.task}`", Row("", case).label, seeds, *cells])
+    return table(rows)
+
+
+def optimizers(results: Mapping[str, Result]) -> str:
+    """Tabulates the efficiency of each class with its family, and with those that were rejected."""
+    rows = [["class", "family", "efficiency", "with another family"]]
+    for name, run in sorted(_runs(results, "census_optimizers").items()):
+        by_family = dict(run["efficiencies"])
+        own = by_family.pop(run["family"])
+        others = ", ".join(f"{value:.2f} as `{family}`" for family, value in by_family.items())
+        package, *_, kind = name.split(".")
+        rows.append([f"`{kind}` of {package}", f"`{run['family']}`", _format(own), others])
+    return table(rows)
+
+
+def hosts(results: Mapping[str, Result]) -> str:
+    """Tabulates the efficiencies on real hosts and in virtual time."""
+    rows = [["task", "hosts", "on real hosts", "in virtual time"]]
+    by_case = on_hosts.efficiencies(_runs(results, "census_hosts"), _runs(results))
+    for case, pair in by_case.items():
+        rows.append([f"`{case.task}`", str(case.ranks), *map(_format, pair)])
+    return table(rows)
