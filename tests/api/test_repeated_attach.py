@@ -14,6 +14,12 @@ from scripted_network import ScriptedNetwork
 OPTIONS = {"samples": 40, "batch_size": 1, "timeout_s": LIMIT_S}
 
 
+class RecordingAdamW(torch.optim.AdamW):
+    def _init_group(self, group, *lists):
+        self.rates.append(group["lr"])
+        return super()._init_group(group, *lists)
+
+
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd"])
 @pytest.mark.usefixtures("equal_speeds")
 def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
@@ -22,7 +28,7 @@ def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
 
     def rank(number: int) -> list[float]:
         model, seen, own = models[number], [], ([], [])
-        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+        optimizer = RecordingAdamW(model.parameters(), lr=1e-3)
         optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["lr"]))
         averagings = []
         for network, steps in zip(networks, own, strict=True):
@@ -36,13 +42,10 @@ def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
                     **attach_arguments(**OPTIONS),
                 )
             )
-            look = optimizer.register_step_pre_hook(
-                lambda *_, to=steps: to.append(optimizer.param_groups[0]["lr"])
-            )
+            optimizer.rates = steps
             for seed in averagings[-1].batches(range(100 * number, 100 * number + 40)):
                 train_step(model, optimizer, seed)
             assert optimizer.param_groups[0]["lr"] == 1e-3
-            look.remove()
         averagings[-1].close()
         assert set(own[0]) == set(own[1]), "the second run adapts its steps as the first did"
         assert (own[0][0] != 1e-3) == (algorithm == "lasgd")

@@ -51,7 +51,7 @@ def test_the_slower_the_link_the_sooner_averaging_is_chosen(
 def test_each_trainable_parameter_needs_exactly_one_optimizer():
     weight, bias = torch.nn.Linear(1, 1).parameters()
     both, one = torch.optim.SGD([weight, bias]), torch.optim.SGD([bias])
-    assert optimizers.optimizers_of([weight], optimizers.find_instances()[0]) == [both]
+    assert optimizers.optimizers_of([weight], optimizers.find_optimizers()[0]) == [both]
     assert not optimizers.find_mismatch([weight, bias], [both])
     assert "no optimizer" in optimizers.find_mismatch([weight, bias], [one])
     assert "does not synchronize" in optimizers.find_mismatch([weight], [both])

@@ -175,6 +175,7 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
     ("name", "message"),
     [
         ("skipped_step", "continuing as exact DDP.*skipped an optimizer step"),
+        ("skipped_step_with_state_in_groups", "continuing as exact DDP.*skipped"),
         ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
         ("exact_beside_another_wrapper", "All were exact"),
     ],

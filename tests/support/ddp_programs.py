@@ -281,9 +281,11 @@ def sharded_optimizer():
 
 
 def communicating_optimizer():
+    group = dist.new_group()
+
     class Communicating(torch.optim.AdamW):
         def step(self, closure=None):
-            dist.all_reduce(torch.zeros(1))
+            dist.all_reduce(torch.zeros(1), group=group)
             return super().step(closure)
 
     torch.optim.AdamW([torch.zeros(1)])  # which makes `super().step` run the hooks too
@@ -323,8 +325,30 @@ def unlike_data():
     return training.result()
 
 
-def skipped_step():
-    training = own_heads(60)
+class Estimating(torch.optim.Optimizer):
+    """Like Prodigy, it derives its step size from its state, and keeps it in its groups."""
+
+    lasgd_family = "unchanged"
+
+    def __init__(self, parameters, lr):
+        super().__init__(parameters, {"lr": lr, "scale": 1.0})
+
+    @torch.no_grad()
+    def step(self):
+        [group] = self.param_groups
+        for parameter in group["params"]:
+            total = self.state[parameter].setdefault("total", torch.zeros_like(parameter))
+            total += parameter.grad
+            group["scale"] += 1e-3 * float(total.abs().mean())
+            parameter -= group["lr"] * total / group["scale"]
+
+
+def skipped_step_with_state_in_groups():
+    return skipped_step(Training(steps=60, optimizer=Estimating))
+
+
+def skipped_step(training=None):
+    training = training or own_heads(60)
     for step in training.steps:
         training.optimizer.zero_grad()
         training.loss().backward()

@@ -8,6 +8,7 @@ annotations and in functions, but not while they are imported.
 from __future__ import annotations
 
 import contextlib
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -23,9 +24,17 @@ def has_default_group() -> bool:
 
 def count_default_collectives() -> int:
     """Returns how many collectives a default group of several ranks has begun, or 0 if unknown."""
-    if has_default_group() and dist.get_world_size() > 1:
-        with contextlib.suppress(AttributeError, RuntimeError):  # not every backend counts them
-            return dist.group.WORLD._get_sequence_number_for_group()  # type: ignore[union-attr]
+    return _count_collectives(dist.group.WORLD) if has_default_group() else 0
+
+
+def count_collectives() -> int:
+    """Like `count_default_collectives`, but includes the groups from `new_group`."""
+    return sum(map(_count_collectives, tuple(dist.distributed_c10d._world.pg_map)))
+
+
+def _count_collectives(group: Any) -> int:
+    with contextlib.suppress(AttributeError, RuntimeError):  # not every backend counts them
+        return group._get_sequence_number_for_group() if group.size() > 1 else 0
     return 0
 
 

@@ -31,6 +31,7 @@ from lasgd.ddp.optimizers import CollectiveWatch, WarmUp
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import MAX_PASSES, Measurement, Summary
 from lasgd.runtime.membership.broadcast import digest
+from lasgd.runtime.optimizer.override import has_known_step
 
 LEAD = 6
 """The number of passes by which a rank may be ahead of the slowest one."""
@@ -148,7 +149,7 @@ class Coordinator:
 
     def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._warm_up.after_step()
-        self._collectives.after_step(optimizer)
+        self._collectives.after_step(optimizer, self._engine is not None)
         self._summary.add_step(self._engine is not None)
         if self._engine and optimizer not in self._stepped and optimizer not in self._optimizers:
             self._has_new_optimizer |= self._is_wrapped(optimizer)
@@ -231,7 +232,7 @@ class Coordinator:
     def _wait_started(self, reason: str, is_final: bool) -> None:
         """Begins to average, unless the program is unsuitable on some rank."""
         self._lockstep.wait_compared(0)  # the earlier statuses do not concern the new engine
-        candidates, has_scaler = optimizers.find_instances()
+        candidates, has_scaler = optimizers.find_optimizers()
         found = optimizers.optimizers_of(self._parameters, candidates | set(self._stepped))
         # A wrapper without an optimizer, such as a teacher, stays as it is.
         trained = [
@@ -250,7 +251,7 @@ class Coordinator:
             obstacle = obstacle or optimizers.find_unknown(found)
         # Only an exact step shows whether a class of the program communicates.
         unseen = [each for each in found if each not in self._stepped]
-        must_wait = not is_final and not all(map(optimizers.has_known_step, unseen))
+        must_wait = not is_final and not all(map(has_known_step, unseen))
 
         own = (obstacle, mismatch, has_scaler, must_wait, named)
         schema = tuple[str, str, bool, bool, tuple[str, str]]

@@ -5,7 +5,7 @@ A DDP wrapper is never given the optimizers, so they are searched among all obje
 
 from __future__ import annotations
 
-import gc
+import io
 import weakref
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
@@ -16,10 +16,15 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.common.errors import ConfigurationError
-from lasgd.common.torch_distributed import count_default_collectives
+from lasgd.common.torch_distributed import count_collectives
 from lasgd.core.update_rule import families
-from lasgd.runtime.optimizer.override import is_from_torch
-from lasgd.runtime.optimizer.step_hooks import clear_state, optimizer_parameters, wrap_closure
+from lasgd.runtime.optimizer.override import has_torch_step
+from lasgd.runtime.optimizer.step_hooks import (
+    clear_state,
+    find_instances,
+    optimizer_parameters,
+    wrap_closure,
+)
 
 WARM_UP_STEPS = 10
 
@@ -54,21 +59,15 @@ class WarmUp:
             group["lr"] = rate
 
 
-def find_instances() -> tuple[set[Optimizer], bool]:
+def find_optimizers() -> tuple[set[Optimizer], bool]:
     """Returns all optimizers of this process, and whether it has an enabled GradScaler.
 
     Waiting for their first step instead would cost an all-reduce, which may take minutes.
     """
-    optimizers = set()
-    has_scaler = False
-    for instance in gc.get_objects():
-        kind = type(instance)  # `isinstance` would wake lazy proxies
-        # The wrappers of trainers forward `param_groups` to the real optimizer.
-        if issubclass(kind, Optimizer) and "param_groups" in vars(instance):
-            optimizers.add(instance)
-        elif issubclass(kind, torch.GradScaler):
-            has_scaler |= getattr(instance, "_enabled", False)
-    return optimizers, has_scaler
+    # The wrappers of trainers forward `param_groups` to the real optimizer.
+    optimizers = {each for each in find_instances(Optimizer) if "param_groups" in vars(each)}
+    scalers = find_instances(torch.GradScaler)
+    return optimizers, any(getattr(each, "_enabled", False) for each in scalers)
 
 
 def optimizers_of(parameters: Sequence[Tensor], candidates: Iterable[Optimizer]) -> list[Optimizer]:
@@ -82,10 +81,7 @@ def optimizers_of(parameters: Sequence[Tensor], candidates: Iterable[Optimizer])
 
 
 class CollectiveWatch:
-    """Finds the optimizers that communicate in `step`, and therefore expect equal replicas.
-
-    It sees only the collectives of the default process group.
-    """
+    """Finds the optimizers that communicate in `step`, and therefore expect equal replicas."""
 
     def __init__(self) -> None:
         self._communicating = weakref.WeakSet[Optimizer]()
@@ -94,24 +90,24 @@ class CollectiveWatch:
 
     def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Begins to count. A closure has the program's own collectives, which do not count."""
-        if is_from_torch(optimizer) or self._is_in_step:  # `super().step` runs the hooks again
+        if has_torch_step(optimizer) or self._is_in_step:  # `super().step` runs the hooks again
             return None
         self._is_in_step = True
-        self._count = count_default_collectives()
+        self._count = count_collectives()
         return wrap_closure(args, kwargs, self._run_closure)
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
-        before = count_default_collectives()
+        before = count_collectives()
         loss = closure()
-        self._count += count_default_collectives() - before
+        self._count += count_collectives() - before
         return loss
 
-    def after_step(self, optimizer: Optimizer) -> None:
-        """Records whether the step has run a collective."""
-        if is_from_torch(optimizer):
+    def after_step(self, optimizer: Optimizer, is_averaging: bool) -> None:
+        """Records whether an exact step has run a collective. Averaging has some of its own."""
+        if has_torch_step(optimizer):
             return
         self._is_in_step = False
-        if count_default_collectives() > self._count:
+        if not is_averaging and count_collectives() > self._count:
             self._communicating.add(optimizer)
 
     def find(self, optimizers: Iterable[Optimizer]) -> str:
@@ -120,11 +116,6 @@ class CollectiveWatch:
             if optimizer in self._communicating:
                 return f"the optimizer {type(optimizer).__name__} communicates in its step"
         return ""
-
-
-def has_known_step(optimizer: Optimizer) -> bool:
-    """Returns whether an optimizer's own class is listed, and so known not to communicate."""
-    return is_from_torch(optimizer) or families.class_name(type(optimizer)) in families.CLASSES
 
 
 def name_families(optimizers: Iterable[Optimizer]) -> tuple[str, str]:
@@ -190,5 +181,32 @@ def wait_equalized(
         dist.all_reduce(share)
         parameter.data.copy_(share)
     for optimizer in optimizers_of(parameters, optimizers):
-        clear_state(optimizer)
-        warm_up.steps[optimizer] = 0
+        family = families.find_family(optimizer)
+        # The state of Prodigy or of a schedule-free optimizer is more than moments.
+        is_kept = family is not None and family.momentum == "none"
+        if not is_kept:
+            clear_state(optimizer)
+            warm_up.steps[optimizer] = 0
+        if is_kept or (family is not None and not has_torch_step(optimizer)):
+            _wait_copied(optimizer, parameters[0].device)
+
+
+def _wait_copied(optimizer: Optimizer, device: torch.device) -> None:
+    """Gives an optimizer the state of rank 0, and the numbers in its groups. Collective."""
+    own = optimizer.state_dict()
+    numbers = [
+        {key: value for key, value in group.items() if isinstance(value, int | float)}
+        for group in own["param_groups"]
+    ]
+    file = io.BytesIO()
+    torch.save((own["state"], numbers), file)
+    size = torch.tensor([file.tell()], device=device)
+    dist.broadcast(size, 0)
+    payload = file.getvalue() if dist.get_rank() == 0 else int(size)
+    data = torch.frombuffer(bytearray(payload), dtype=torch.uint8).to(device)
+    dist.broadcast(data, 0)
+    received = io.BytesIO(data.cpu().numpy().tobytes())
+    own["state"], numbers = torch.load(received, map_location="cpu", weights_only=True)
+    for group, values in zip(own["param_groups"], numbers, strict=True):
+        group.update(values)
+    optimizer.load_state_dict(own)

@@ -41,7 +41,7 @@ from lasgd.runtime.monitoring.round_warnings import UnlikeDataWarning
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.runtime.monitoring.watchdogs import ParentWatchdog
 from lasgd.runtime.optimizer.drift_correction import DriftCorrection
-from lasgd.runtime.optimizer.override import HyperparameterOverride, is_from_torch
+from lasgd.runtime.optimizer.override import HyperparameterOverride, has_torch_step
 from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
 from lasgd.runtime.optimizer.step_hooks import clear_state
 from lasgd.runtime.run_plan import RunPlan
@@ -270,7 +270,7 @@ class RankWorkers:
         if self._plan.algorithm.averages_gradients or not self._has_peers:
             return
         for optimizer in self.optimizers:
-            if is_from_torch(optimizer):
+            if has_torch_step(optimizer):
                 continue
             probe = OverwriteProbe(optimizer, self.write_monitor, self.context.lifecycle)
             self.components.append(probe)

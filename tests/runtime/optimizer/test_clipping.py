@@ -66,3 +66,29 @@ def clip_at_first(weights, step):
 @pytest.mark.parametrize("treat", [clip_at(10), divide, clip_at_first])
 def test_inactive_clipping_and_other_divisions_do_not_count(treat):
     assert measured_factor(treat) == 1
+
+
+def test_the_scale_of_a_grad_scaler_is_not_taken_for_clipping():
+    weight = torch.nn.Parameter(torch.zeros(1))
+    optimizer = torch.optim.SGD([weight], lr=0.1)
+    factors = []
+    HyperparameterOverride([optimizer], lambda: Conditions(8, 8), on_clipping=factors.append)
+    scaler = torch.GradScaler("cpu")
+    for _ in range(20):
+        optimizer.zero_grad()
+        scaler.scale(1.1 * weight.sum()).backward()
+        scaler.unscale_(optimizer)
+        clip_grad_norm_(weight, 1.0)
+        scaler.step(optimizer)
+        scaler.update()
+    assert factors[-1] == pytest.approx(1.1, rel=1e-3)
+
+
+def test_the_clipping_of_one_optimizer_does_not_lengthen_the_steps_of_another():
+    weights = [torch.nn.Parameter(torch.zeros(1)) for _ in range(2)]
+    optimizers = [torch.optim.SGD([weight], lr=1.0) for weight in weights]
+    HyperparameterOverride(optimizers, lambda: Conditions(8, 8, clipping=2.0))
+    for weight, optimizer in zip(weights, optimizers, strict=True):
+        weight.grad = torch.ones(1)
+        optimizer.step()
+    assert [weight.item() for weight in weights] == [-0.5, -0.25]

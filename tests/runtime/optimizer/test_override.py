@@ -139,17 +139,30 @@ class Subclass(torch.optim.AdamW):
     def __init__(self, parameters):
         super().__init__(parameters, lr=1.0)
 
+    def _init_group(self, group, *_):
+        self.used = [(each["lr"], len(each["params"])) for each in self.param_groups]
+
+
+class SubclassWithStep(Subclass):
     step = Foreign.step
 
 
 @pytest.mark.parametrize(
-    ("kind", "used", "momentum"), [(Subclass, [(0.5, 2), (2.0, 1)], 0.75), (Foreign, [(2.0, 3)], 0)]
+    ("kind", "used", "momentum"),
+    [
+        (Subclass, [(0.5, 2), (2.0, 1)], 0.75),
+        (SubclassWithStep, [(2.0, 3)], 0),
+        (Foreign, [(2.0, 3)], 0),
+    ],
 )
 def test_a_written_parameter_takes_full_steps_alone_or_else_with_its_group(kind, used, momentum):
     named = {name: torch.nn.Parameter(torch.ones(2)) for name in "abc"}
     optimizer = kind(named.values())
     conditions = CONDITIONS._replace(written=["b"])
     override = HyperparameterOverride([optimizer], lambda: conditions, parameters=named)
+    for parameter in named.values():
+        parameter.grad = torch.ones(2)
+    optimizer.step()
     optimizer.step()
     assert optimizer.used == [pytest.approx(group) for group in used]
     assert override.outer_momentum_of(named["a"]) == momentum
@@ -167,6 +180,33 @@ def test_an_optimizer_that_sets_its_own_learning_rate_keeps_it_and_gets_no_outer
     override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
     assert torch.equal(stepped(weight, optimizer), reference)
     assert override.outer_momentum_of(weight) == 0
+
+
+class Halving(torch.optim.SGD):
+    first_step = 0
+
+    def step(self, closure=None):
+        self.first_step -= 1
+        if self.first_step < 0:
+            self.param_groups[0]["lr"] *= 0.5
+        return super().step(closure)
+
+
+@pytest.mark.parametrize("make_rate", [float, torch.tensor])
+def test_a_schedule_within_the_step_begins_with_the_users_learning_rate(make_rate):
+    weight, optimizer = made(Halving, lr=make_rate(1.0))
+    override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    stepped(weight, optimizer)
+    assert optimizer.param_groups[0]["lr"] == 1 / 16
+    assert override.outer_momentum_of(weight) == 0
+
+
+def test_a_step_that_changes_an_adapted_learning_rate_gets_a_warning():
+    weight, optimizer = made(Halving, lr=1.0)
+    optimizer.first_step = 2
+    HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    with pytest.warns(UserWarning, match="Halving.step has changed the learning rate"):
+        stepped(weight, optimizer)
 
 
 def test_an_unknown_class_is_left_unchanged_and_the_description_says_how_to_name_it():

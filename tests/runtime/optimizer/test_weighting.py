@@ -17,6 +17,12 @@ from training_runs import wait_until
 TURNS = 26  # the speeds are compared at step 100, if both ranks have taken 20
 
 
+class RecordingSgd(torch.optim.SGD):
+    def _init_group(self, group, *lists):
+        self.rates.append(group["lr"])
+        return super()._init_group(group, *lists)
+
+
 def train_in_turns(loaders, **options):
     """Rank 0 takes four steps for each step of rank 1.
 
@@ -27,12 +33,14 @@ def train_in_turns(loaders, **options):
 
     def rank(r):
         model, rates = models[r], []
-        optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+        optimizer = RecordingSgd(model.parameters(), lr=1e-3)
+        optimizer.rates = rates
         group = network.group(r)
         averaging = lasgd.attach(
             model, optimizer, samples=10**9, batch_size=32, group=group, **options
         )
-        optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
+        # The rate that a hook of the script sets is adapted like any other.
+        optimizer.register_step_pre_hook(lambda *_: optimizer.param_groups[0].update(lr=1e-3))
         batches = averaging.batches(loaders[r])
         for _ in range(TURNS):
             for _ in range((4, 1)[r]):

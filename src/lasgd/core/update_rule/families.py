@@ -195,6 +195,9 @@ def _find_misfit(optimizer: Optimizer, family: Family) -> str:
     if family is UNCHANGED:
         return ""
     for index, group in enumerate(optimizer.param_groups):
+        # bitsandbytes keeps the momentum of SGD in `betas`, whose second value is then 0.
+        if family.momentum == "sum" and "momentum" not in group and group.get("betas", (0, 0))[1]:
+            return f"parameter group {index} has the 'betas' of Adam"
         for keys in filter(None, (("lr",), family.keys)):
             if all(group.get(key) is None for key in keys):
                 return f"parameter group {index} has no {' or '.join(map(repr, keys))}"

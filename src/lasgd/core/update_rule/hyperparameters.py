@@ -127,7 +127,8 @@ def derive_update(family: Family, group: Hyperparameters, conditions: Conditions
     Update(local={'momentum': 0.5, 'lr': 0.1}, outer_momentum=0.75)
     """
     if family.momentum == "none":
-        local = {"lr": group["lr"] * conditions.lr_scale} if conditions.is_by_shard else {}
+        is_scaled = conditions.is_by_shard and group.get("lr") is not None
+        local = {"lr": group["lr"] * conditions.lr_scale} if is_scaled else {}
         return Update(local, outer_momentum=0.0)
 
     lengthening = _lengthening(family, conditions)
@@ -141,7 +142,8 @@ def derive_update(family: Family, group: Hyperparameters, conditions: Conditions
 
     if group.get("weight_decay"):
         if group.get("decoupled_weight_decay", family.decouples_decay):
-            local["weight_decay"] = group["weight_decay"] * (1 - beta) / lr_factor
+            power = 2 if group.get("corrected_weight_decay") else 1  # of lr, in timm's decay
+            local["weight_decay"] = group["weight_decay"] * (1 - beta) / lr_factor**power
         elif not family.is_normalized:  # otherwise it is normalized along with the gradient
             local["weight_decay"] = group["weight_decay"] / lengthening
 
@@ -225,6 +227,8 @@ def _local_momenta(
     local = {}
     if "momentum" in group:
         local["momentum"] = min(group["momentum"], MAX_SLOW_MOMENTUM if family is MUON else limit)
+    if group.get("beta1"):  # Adafactor
+        local["beta1"] = min(group["beta1"], limit)
     if "betas" in group:
         beta1, beta2, *others = group["betas"]
         if family is LION:

@@ -4,8 +4,9 @@ A rank's gradient has more noise than the mean gradient, so clipping its norm sh
 it would under DDP. The program may clip with any function, so the monitor watches the result:
 
 - One gradient is measured after the backward pass and again at the step, which gives the factor.
-- A GradScaler or an accumulation also divides gradients. So the factor counts only if the norm of
-  all gradients is the same as in the previous measurement, which nothing but clipping achieves.
+- The scale of a GradScaler is divided out.
+- The program may divide gradients for other reasons. So the factor counts only if the norm of all
+  gradients is the same as in the previous measurement, which nothing but clipping achieves.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lasgd.common.devices import HostCopy
-from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
+from lasgd.runtime.optimizer.step_hooks import find_instances, optimizer_parameters
 
 INTERVAL_STEPS = 4
 """The steps from one measurement to the next."""
@@ -30,10 +31,12 @@ MIN_TOLERANCE = 1e-4
 class ClippingMonitor:
     """Watches the gradients of some optimizers, without synchronizing a GPU."""
 
-    def __init__(self, optimizers: Sequence[Optimizer]):
+    def __init__(self, optimizers: Sequence[Optimizer], clipped: Optimizer | None):
+        """Measures the factor for the optimizer `clipped`, and the norm over all `optimizers`."""
         self.factor = 1.0
         """The smaller of the factors by which clipping has divided the last two measured steps."""
-        self._optimizers = optimizers
+        self._optimizers = sorted(optimizers, key=lambda each: each is clipped)
+        self._scalers: list[torch.GradScaler] | None = None  # searched once, which takes long
         self._steps = 0
         self._hook: RemovableHandle | None = None
         self._unclipped: tuple[Tensor, Tensor] | None = None  # a parameter, and its gradient's norm
@@ -53,6 +56,11 @@ class ClippingMonitor:
         ratio = unclipped / _norm([parameter.grad])
         # The norm takes a pass over all gradients, which a program that does not clip is spared.
         norm = torch.full_like(ratio, math.nan)
+        if self._previous_ratio > 1 and self._scalers is None:
+            self._scalers = find_instances(torch.GradScaler)
+        for scaler in self._scalers or ():
+            if (scale := getattr(scaler, "_scale", None)) is not None:  # `get_scale` synchronizes
+                ratio = ratio / scale.to(ratio.device)
         if self._previous_ratio > 1:
             norm = _norm([each.grad for each in self._with_gradients()])  # pyright: ignore
         self._tolerance = max(MIN_TOLERANCE, torch.finfo(parameter.dtype).eps)

@@ -5,6 +5,7 @@ core/update_rule/hyperparameters.py computes the values. See docs/design/0100-on
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -30,6 +31,8 @@ TEMPORARY = "lasgd_temporary"
 """The key that marks a parameter group which exists only during a step."""
 
 _GroupKey = tuple[Optimizer, int]
+_Rate = tuple[Any, int]
+"""A learning rate, and if it is a tensor, the count of its in-place operations."""
 
 
 class HyperparameterOverride(RuntimeComponent):
@@ -39,8 +42,8 @@ class HyperparameterOverride(RuntimeComponent):
 
     Some parameters need other values than their group: those that are not averaged, that the script
     keeps writing to, or that do not always have a gradient. They form groups of their own during
-    the step, but only if the optimizer derives from one of `torch.optim`. Other optimizers may keep
-    state in their groups, so a written parameter there takes the outer momentum from its group.
+    the step, but only if `step` is that of `torch.optim`. Any other may keep state in its groups,
+    so a written parameter there takes the outer momentum from its whole group.
     """
 
     def __init__(
@@ -72,7 +75,6 @@ class HyperparameterOverride(RuntimeComponent):
         self._ids = {name: id(parameter) for name, parameter in (parameters or {}).items()}
         self._local = {self._ids[name] for name in local if name in self._ids}
         self._bypassed_steps = 0
-        self._clipping = ClippingMonitor(optimizers)
         self._gradients = GradientCounter()
         self._schedule_free = {
             optimizer: ScheduleFreeCorrection(optimizer)
@@ -81,9 +83,12 @@ class HyperparameterOverride(RuntimeComponent):
         }
         # Clipping does not change the steps of an optimizer that normalizes them.
         self._clipped = next(filter(self._is_proportional, optimizers), None)
+        self._clipping = ClippingMonitor(optimizers, self._clipped)
+        # Their first step has the user's values, in case it derives a new learning rate from them.
+        self._unobserved = {each for each in optimizers if not has_known_step(each)}
 
         # While they are overridden: the user's values in each group, and its local learning rate.
-        self._originals: dict[Optimizer, list[tuple[dict[str, Any], Any]]] = {}
+        self._originals: dict[Optimizer, list[tuple[dict[str, Any], _Rate]]] = {}
         # The outer momentum that suits the latest step of each group.
         self._momenta: dict[_GroupKey, float] = {}
         # The group of each parameter, under both its id and its memory key.
@@ -168,7 +173,7 @@ class HyperparameterOverride(RuntimeComponent):
         self._bypassed_steps = 0
         self._restore(optimizer)  # a step that has raised has run no post hook
         # PyTorch's SGD may overwrite the gradients, and another class may clip them in its step.
-        if optimizer is self._clipped and is_from_torch(optimizer):
+        if optimizer is self._clipped and has_torch_step(optimizer):
             self._clipping.measure()
 
         conditions = self._read_conditions()
@@ -180,14 +185,17 @@ class HyperparameterOverride(RuntimeComponent):
             key = optimizer, index
             self._register_parameters(key, group["params"])
             own = self._group_conditions(key, conditions)
-            splits = has_exceptions and derives_from_torch(optimizer)
+            splits = has_exceptions and has_torch_step(optimizer)
             if written and not splits and not written.isdisjoint(map(id, group["params"])):
                 own = own._replace(outer_momentum=0.0)
             overrides, self._momenta[key] = derive_update(self._families[optimizer], group, own)
             if splits and overrides and group["params"]:
                 overrides = self._split_group(optimizer, group, own, written)
-            originals.append(({name: group[name] for name in overrides}, overrides.get("lr")))
+            if overrides and optimizer in self._unobserved:
+                overrides = {"lr": group["lr"]}
+            values = {name: group[name] for name in overrides}
             group.update(overrides)
+            originals.append((values, _read_rate(group)))
 
     def _register_parameters(self, key: _GroupKey, parameters: Sequence[Tensor]) -> None:
         if self._group_sizes.get(key) != len(parameters):  # the script may add parameters
@@ -202,6 +210,8 @@ class HyperparameterOverride(RuntimeComponent):
             self._low_precision[key] = has_low_precision(optimizer.param_groups[index])
         if conditions.outer_momentum is None:
             conditions = conditions._replace(outer_momentum=self._outer_momentum)
+        if optimizer is not self._clipped:
+            conditions = conditions._replace(clipping=1.0)
         return conditions._replace(is_low_precision=self._low_precision[key])
 
     def _split_group(
@@ -238,13 +248,14 @@ class HyperparameterOverride(RuntimeComponent):
         if optimizer not in self._originals:  # hooks run twice if `step` calls `super().step`
             return
         self._restore(optimizer)
+        self._unobserved.discard(optimizer)
         if optimizer in self._schedule_free:
             self._schedule_free[optimizer].save()
         if optimizer is self._clipped:
             self._clipping.measure()
             self._clipping.step_done()
             self._on_clipping(self._clipping.factor)
-        if self._families[optimizer].is_normalized and derives_from_torch(optimizer):
+        if self._families[optimizer].is_normalized and has_torch_step(optimizer):
             for group in optimizer.param_groups:
                 self._gradients.count(group["params"])
 
@@ -256,23 +267,39 @@ class HyperparameterOverride(RuntimeComponent):
         groups = optimizer.param_groups
         # The list is changed in place, because the script may hold a reference to it.
         groups[:] = [group for group in groups if TEMPORARY not in group]
-        for group, (values, local_lr) in zip(groups, originals, strict=False):
-            if "lr" in values and group["lr"] is not local_lr and not is_from_torch(optimizer):
-                # Its step has a schedule of its own, so outer momentum would amplify full steps.
-                self._families[optimizer] = families.UNCHANGED
+        for group, (values, (local_lr, version)) in zip(groups, originals, strict=False):
+            lr, new_version = _read_rate(group)
+            is_changed = lr is not local_lr or new_version != version
+            if "lr" in values and is_changed and not has_torch_step(optimizer):
+                self._leave_unchanged(optimizer)
                 del values["lr"]
             group.update(values)
 
+    def _leave_unchanged(self, optimizer: Optimizer) -> None:
+        """Stops adapting an optimizer with its own schedule, whose steps must not be amplified."""
+        if self._families[optimizer].momentum != "none" and optimizer not in self._unobserved:
+            warnings.warn(
+                f"{type(optimizer).__name__}.step has changed the learning rate, so lasgd no "
+                "longer adapts this optimizer. If the new rate was computed from the previous one, "
+                "it is wrong. Use a scheduler instead, or name the family 'unchanged' "
+                "(docs/how-to/optimizers.md)",
+                stacklevel=2,
+            )
+        self._families[optimizer] = families.UNCHANGED
 
-def is_from_torch(optimizer: Optimizer) -> bool:
-    """Returns whether an optimizer's class is one of `torch.optim`, and not a subclass."""
-    return type(optimizer).__module__.startswith("torch.optim")
+
+def _read_rate(group: Hyperparameters) -> _Rate:
+    return group.get("lr"), getattr(group.get("lr"), "_version", 0)
 
 
-def derives_from_torch(optimizer: Optimizer) -> bool:
-    """Returns whether an optimizer is one of `torch.optim`, or a subclass of a concrete one."""
-    modules = (kind.__module__ for kind in type(optimizer).__mro__ if kind is not Optimizer)
-    return any(module.startswith("torch.optim") for module in modules)
+def has_torch_step(optimizer: Optimizer) -> bool:
+    """Returns whether an optimizer is one of `torch.optim`, or inherits `step` from one."""
+    return type(optimizer).step.__module__.startswith("torch.optim")
+
+
+def has_known_step(optimizer: Optimizer) -> bool:
+    """Returns whether `step` is known neither to communicate nor to set the learning rate."""
+    return has_torch_step(optimizer) or families.class_name(type(optimizer)) in families.CLASSES
 
 
 def has_low_precision(group: Hyperparameters) -> bool:

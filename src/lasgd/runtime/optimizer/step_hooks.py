@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import warnings
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -20,6 +21,7 @@ WARN_AFTER_STEPS = 1000
 """This many optimizer steps on one batch suggest that the loop no longer marks its iterations."""
 
 Batch = TypeVar("Batch")
+Instance = TypeVar("Instance")
 
 
 class WriteObserver(Protocol):
@@ -92,15 +94,15 @@ class OptimizerHooks:
             pre_hook, post_hook = register_step_hooks(optimizer, self._on_pre, self._on_post)
             self._handles += [pre_hook, post_hook]
             self._pre_hooks[optimizer] = pre_hook
-            # The script's own hooks may write to the weights, which must not count as part of the
-            # step. So its post hooks run after ours, and its pre hooks before (see `_run_last`).
-            _move_foreign_hooks_last(post_hook)
+            # The script's own hooks may write to the weights or set the learning rate, which is not
+            # part of the step. So its post hooks run after ours, and its pre hooks before.
+            _move_hooks_last(post_hook, are_ours=False)
 
     def iterate(self, batches: Generator[Batch, None, None]) -> Iterator[Batch]:
         """Yields from `batches`, and ends each batch's iteration before it requests the next."""
         self.end_step()  # an earlier loop may have been left with `break`
         for optimizer in self._optimizers:
-            self._run_last(optimizer)
+            _move_hooks_last(self._pre_hooks[optimizer], are_ours=True)
         try:
             for batch in batches:
                 self._is_marked = True
@@ -197,7 +199,7 @@ class OptimizerHooks:
         if optimizer not in self._stepping:
             return
         self._stepping.discard(optimizer)
-        self._run_last(optimizer)
+        _move_hooks_last(self._pre_hooks[optimizer], are_ours=True)
         # A GradScaler sets this attribute during the step of a fused optimizer.
         self._found_inf.append(getattr(optimizer, "found_inf", None))
         self._stepped.add(optimizer)
@@ -210,13 +212,6 @@ class OptimizerHooks:
             self.end_step()
         else:
             self._writes.accept()
-
-    def _run_last(self, optimizer: Optimizer) -> None:
-        """Moves the pre-hook behind any hooks that the script has registered since."""
-        handle = self._pre_hooks[optimizer]
-        hooks: Any = handle.hooks_dict_ref()
-        if handle.id in hooks:
-            hooks.move_to_end(handle.id)
 
     def _begin_step(self) -> None:
         if not self._in_step:
@@ -236,11 +231,11 @@ def register_step_hooks(
     return optimizer.register_step_pre_hook(pre_hook), optimizer.register_step_post_hook(post_hook)
 
 
-def _move_foreign_hooks_last(handle: RemovableHandle) -> None:
-    """Makes the hooks that are registered alongside `handle`, but not by lasgd, run after it."""
+def _move_hooks_last(handle: RemovableHandle, are_ours: bool) -> None:
+    """Makes the hooks of lasgd, or else all others, run last among those of `handle`'s kind."""
     hooks: Any = handle.hooks_dict_ref()
     for key, hook in list(hooks.items()):
-        if not getattr(hook, "__module__", "").startswith("lasgd."):
+        if getattr(hook, "__module__", "").startswith("lasgd.") == are_ours:
             hooks.move_to_end(key)
 
 
@@ -278,6 +273,12 @@ def optimizer_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
         for group in optimizer.param_groups:
             parameters += group["params"]
     return parameters
+
+
+def find_instances(kind: type[Instance]) -> list[Instance]:
+    """Returns all objects of this process that are instances of `kind`."""
+    # `isinstance` would wake lazy proxies.
+    return [each for each in gc.get_objects() if issubclass(type(each), kind)]
 
 
 def clear_state(optimizer: Optimizer) -> None:
