@@ -389,6 +389,22 @@ def test_masked_weights_stay_near_zero_and_the_others_learn_at_full_speed_with_a
 
 
 @pytest.mark.parametrize("wire", WIRES)
+def test_a_clamp_on_one_parameter_leaves_the_others_their_outer_momentum(wire):
+    momenta = {}
+
+    def record_momenta(rank):
+        def init_group(group, *lists):
+            momenta.update(dict.fromkeys(map(names.get, group["params"]), group["momentum"]))
+            return torch.optim.SGD._init_group(rank.optimizer, group, *lists)
+
+        names = {parameter: name for name, parameter in rank.model.named_parameters()}
+        rank.optimizer._init_group = init_group
+
+    train(started=record_momenta, stepped=lambda rank: rank.model.weight.clamp_(max=1.0), wire=wire)
+    assert momenta["weight"] == 0.9 and momenta["other"] < 0.85
+
+
+@pytest.mark.parametrize("wire", WIRES)
 @pytest.mark.slow
 def test_weight_decay_that_the_script_applies_itself_is_not_amplified(wire):
     """Steps add 0.01 and the decay removes a twentieth, so the weights settle at 0.19."""
