@@ -176,6 +176,7 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
     [
         ("skipped_step", "continuing as exact DDP.*skipped an optimizer step"),
         ("skipped_step_with_state_in_groups", "continuing as exact DDP.*skipped"),
+        ("optimizer_that_communicates_later", "continuing as exact DDP.*communicates"),
         ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
         ("exact_beside_another_wrapper", "All were exact"),
     ],

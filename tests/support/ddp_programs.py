@@ -292,6 +292,19 @@ def communicating_optimizer():
     return Training(steps=40, optimizer=Communicating).run()
 
 
+def optimizer_that_communicates_later():
+    class Periodic(torch.optim.AdamW):
+        steps = 0
+
+        def step(self, closure=None):
+            self.steps += 1
+            if self.steps % 20 == 0:
+                dist.all_reduce(torch.zeros(1))
+            return super().step(closure)
+
+    return Training(steps=50, optimizer=Periodic).run()
+
+
 def own_hook():
     from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 

@@ -76,7 +76,7 @@ class Coordinator:
         self._has_new_optimizer = False
         self._said = ""
         self._warm_up = WarmUp()
-        self._collectives = CollectiveWatch()
+        self._collectives = CollectiveWatch(lambda: self._engine is not None)
         # These global hooks enclose an engine's hooks, which change the learning rate too.
         uncompiled: Any = torch.compiler.disable
         self._step_hooks = (
@@ -149,7 +149,7 @@ class Coordinator:
 
     def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
         self._warm_up.after_step()
-        self._collectives.after_step(optimizer, self._engine is not None)
+        self._collectives.after_step(optimizer)
         self._summary.add_step(self._engine is not None)
         if self._engine and optimizer not in self._stepped and optimizer not in self._optimizers:
             self._has_new_optimizer |= self._is_wrapped(optimizer)
@@ -247,7 +247,8 @@ class Coordinator:
         mismatch = optimizers.find_mismatch(parameters, found)
         obstacle = obstacle or find_unsupported(trained, found) or self._collectives.find(found)
         named = optimizers.name_families(found)
-        if reason != _FORCED and not named[1]:
+        _, family_error = named
+        if reason != _FORCED and not family_error:
             obstacle = obstacle or optimizers.find_unknown(found)
         # Only an exact step shows whether a class of the program communicates.
         unseen = [each for each in found if each not in self._stepped]

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.common.errors import ConfigurationError
-from lasgd.common.torch_distributed import count_collectives
+from lasgd.common.torch_distributed import count_collectives, count_default_collectives
 from lasgd.core.update_rule import families
 from lasgd.runtime.optimizer.override import has_torch_step
 from lasgd.runtime.optimizer.step_hooks import (
@@ -83,7 +83,8 @@ def optimizers_of(parameters: Sequence[Tensor], candidates: Iterable[Optimizer])
 class CollectiveWatch:
     """Finds the optimizers that communicate in `step`, and therefore expect equal replicas."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_averaging: Callable[[], bool]) -> None:
+        self._is_averaging = is_averaging
         self._communicating = weakref.WeakSet[Optimizer]()
         self._count = 0  # of the collectives that are not the optimizer's
         self._is_in_step = False
@@ -93,21 +94,25 @@ class CollectiveWatch:
         if has_torch_step(optimizer) or self._is_in_step:  # `super().step` runs the hooks again
             return None
         self._is_in_step = True
-        self._count = count_collectives()
+        self._count = self._count_collectives()
         return wrap_closure(args, kwargs, self._run_closure)
 
+    def _count_collectives(self) -> int:
+        # Averaging uses the group of a node within the step, so only the default group counts then.
+        return count_default_collectives() if self._is_averaging() else count_collectives()
+
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
-        before = count_collectives()
+        before = self._count_collectives()
         loss = closure()
-        self._count += count_collectives() - before
+        self._count += self._count_collectives() - before
         return loss
 
-    def after_step(self, optimizer: Optimizer, is_averaging: bool) -> None:
-        """Records whether an exact step has run a collective. Averaging has some of its own."""
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Records whether the step has run a collective."""
         if has_torch_step(optimizer):
             return
         self._is_in_step = False
-        if not is_averaging and count_collectives() > self._count:
+        if self._count_collectives() > self._count:
             self._communicating.add(optimizer)
 
     def find(self, optimizers: Iterable[Optimizer]) -> str:
@@ -202,8 +207,8 @@ def _wait_copied(optimizer: Optimizer, device: torch.device) -> None:
     torch.save((own["state"], numbers), file)
     size = torch.tensor([file.tell()], device=device)
     dist.broadcast(size, 0)
-    payload = file.getvalue() if dist.get_rank() == 0 else int(size)
-    data = torch.frombuffer(bytearray(payload), dtype=torch.uint8).to(device)
+    payload = bytearray(file.getvalue()) if dist.get_rank() == 0 else bytearray(int(size))
+    data = torch.frombuffer(payload, dtype=torch.uint8).to(device)
     dist.broadcast(data, 0)
     received = io.BytesIO(data.cpu().numpy().tobytes())
     own["state"], numbers = torch.load(received, map_location="cpu", weights_only=True)
