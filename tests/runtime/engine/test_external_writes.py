@@ -20,6 +20,7 @@ import lasgd
 from faults.schedule import Fault
 from faults.scripts import Machine, run_script
 from helpers import slow
+from lasgd.core.model.recovery import Recovery
 from simulated_device import current_device
 from simulated_devices import also_on_devices
 
@@ -402,6 +403,13 @@ def test_a_clamp_on_one_parameter_leaves_the_others_their_outer_momentum(wire):
 
     train(started=record_momenta, stepped=lambda rank: rank.model.weight.clamp_(max=1.0), wire=wire)
     assert momenta["weight"] == 0.9 and momenta["other"] < 0.85
+
+
+def test_a_clamp_on_one_parameter_costs_no_recovery(monkeypatch):
+    reasons = []
+    monkeypatch.setattr(Recovery, "start", lambda recovery, reason: reasons.append(reason))
+    train(stepped=lambda rank: rank.model.weight.clamp_(max=1.0), steps=30)
+    assert not reasons
 
 
 @pytest.mark.parametrize("wire", WIRES)

@@ -62,6 +62,7 @@ class ExternalWrites:
         """The tensors whose writes were still pending when the final average began."""
         # The steps of the last two writes to each tensor, and under "" to the model as a whole.
         self._written_steps: dict[str, tuple[float, float]] = {}
+        self._undecided_until = -math.inf  # the last step at which the pending write may recur
         self._leader_step = -math.inf  # when this rank learned of the leader's latest write
 
     @property
@@ -82,6 +83,8 @@ class ExternalWrites:
         elements = sum(slot.end - slot.begin for slot in slots)
         is_partial = 2 * elements < self._store.layout.size
         needs_leader = []
+        if not self.pending:
+            self._undecided_until = self._counters.local_steps + REPEAT_STEPS
         for slot in slots:
             since_previous, since_earlier = self._count_write(slot.name)
             is_buffer = slot.section is Section.BUFFER
@@ -93,13 +96,27 @@ class ExternalWrites:
                 if is_buffer:  # it is a running statistic
                     continue
                 self._counters.record_written(slot.name)
+                if is_frequent and may_be_averaged and self._is_undecided:
+                    self.pending.discard(slot.name)
+                    continue
             elif not may_be_averaged:
                 needs_leader.append(slot)
             self.add([slot.name])
 
+        if needs_leader:
+            self._undecided_until = -math.inf
         if needs_leader and self._count_write("")[1] <= WINDOW_STEPS:
             self._counters.request(RankRequestFlags.RECURRING_WRITES)
             self.recurring.append(needs_leader[0])
+
+    @property
+    def _is_undecided(self) -> bool:
+        """Whether the pending write concerns a few parameters, and may turn out to recur.
+
+        It is not reported until then, because the first rule costs all parameters a cycle of steps.
+        """
+        is_training = self._recovery.is_healthy and not self._store.is_released
+        return is_training and self._counters.local_steps <= self._undecided_until
 
     def _count_write(self, name: str) -> tuple[float, float]:
         """Counts a write, and returns the steps since the previous one and the one before that."""
@@ -138,7 +155,8 @@ class ExternalWrites:
     def report(self) -> None:
         """Sets the WRITES flag for the next round, once the model's copies hold a pending write."""
         self.collect()
-        self._counters.request(RankRequestFlags.WRITES, self.is_holding and self._has_all_copies())
+        is_due = self.is_holding and not self._is_undecided
+        self._counters.request(RankRequestFlags.WRITES, is_due and self._has_all_copies())
 
     def _has_all_copies(self) -> bool:
         store = self._store
