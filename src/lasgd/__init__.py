@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     from lasgd.common.devices import select_device
     from lasgd.communication.rendezvous.group import RankGroup
     from lasgd.config import AveragingConfig
+    from lasgd.ddp.mean import mean_model
+    from lasgd.ddp.registration import stats
     from lasgd.ddp.wrapper import DistributedDataParallel
     from lasgd.recipe.classifier import load_classifier
     from lasgd.runtime.averaging import Averaging
@@ -67,7 +69,9 @@ __all__ = [
     "attach",
     "connect",
     "load_classifier",
+    "mean_model",
     "select_device",
+    "stats",
 ]
 
 _LAZY_MODULES = {
@@ -80,7 +84,9 @@ _LAZY_MODULES = {
     "attach": "api.attach",
     "connect": "api.attach",
     "load_classifier": "recipe.classifier",
+    "mean_model": "ddp.mean",
     "select_device": "common.devices",
+    "stats": "ddp.registration",
 }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
@@ -12,9 +13,11 @@ import torch
 
 import lasgd
 from lasgd.core.status.health import PersistenceTest
-from lasgd.ddp import optimizers, timing
-from lasgd.ddp.handshake import AllReduceCost
-from lasgd.ddp.optimizers import WarmUp
+from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
+from lasgd.ddp.monitor import Monitor
+from lasgd.ddp.optimizers import StepRates
+from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.unlike_data import GradientComparison
 
 
 def test_a_missing_process_group_is_explained():
@@ -28,42 +31,19 @@ def test_a_misspelled_mode_is_refused(monkeypatch):
         lasgd.DistributedDataParallel(torch.nn.Linear(1, 1))
 
 
-@pytest.mark.parametrize(
-    ("all_reduce_s", "step_s", "expected"),
-    [(10, 1, 1), (0.4, 0.04, 2), (0.05, 0.02, 8), (1, 11, None), (0.002, 0.001, None)],
-)
-def test_the_slower_the_link_the_sooner_averaging_is_chosen(
-    monkeypatch, all_reduce_s, step_s, expected
-):
-    now_s = 1.0
-    monkeypatch.setattr(timing.time, "perf_counter", lambda: now_s)
-    measurement = timing.Measurement(AllReduceCost(0.0, 1e6 / all_reduce_s))
-    measurement.start_clock()
-    now_s += step_s / 3
-    chosen = None
-    while not chosen and measurement.passes < timing.MAX_PASSES:
-        if measurement.add_pass(10**6, is_on_cpu=False) and measurement.favors_averaging():
-            chosen = measurement.passes
-        now_s += step_s + all_reduce_s
-    assert chosen == expected
-
-
-def test_each_trainable_parameter_needs_exactly_one_optimizer():
-    weight, bias = torch.nn.Linear(1, 1).parameters()
-    both, one = torch.optim.SGD([weight, bias]), torch.optim.SGD([bias])
-    assert optimizers.optimizers_of([weight], optimizers.find_optimizers()[0]) == [both]
-    assert not optimizers.find_mismatch([weight, bias], [both])
-    assert "no optimizer" in optimizers.find_mismatch([weight, bias], [one])
-    assert "does not synchronize" in optimizers.find_mismatch([weight], [both])
-    assert "several optimizers" in optimizers.find_mismatch([weight, bias], [both, one])
+def test_there_are_no_statistics_without_a_run_and_the_mean_model_is_a_copy():
+    assert lasgd.stats() == {}
+    model = torch.nn.Linear(1, 1)
+    mean = lasgd.mean_model(model)
+    assert mean.weight is not model.weight and mean.weight == model.weight and not mean.training
 
 
 def test_a_warm_up_shortens_ten_steps_and_leaves_the_learning_rate_of_the_program():
     weight = torch.zeros((), requires_grad=True)
     weight.grad = -torch.ones(())
     optimizer = torch.optim.SGD([weight], lr=10.0)
-    warm_up = WarmUp()
-    warm_up.steps[optimizer] = 0
+    warm_up = StepRates()
+    warm_up.warm_up_steps[optimizer] = 0
     for length in (*range(1, 11), 10, 10):
         before = weight.item()
         warm_up.before_step(optimizer)
@@ -71,6 +51,79 @@ def test_a_warm_up_shortens_ten_steps_and_leaves_the_learning_rate_of_the_progra
         warm_up.after_step()
         assert weight.item() - before == pytest.approx(length)
         assert optimizer.param_groups[0]["lr"] == 10.0
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "differ"),
+    [
+        ((50, True, 0.1), (0, False, 0.1), True),
+        ((5000, True, 0.1), (4900, True, 0.1), True),
+        ((5000, True, 0.1), (4999, True, 0.08), False),  # one rank has skipped a step
+        ((0, True, 0.1), (0, False, 0.1), True),  # SGD counts no steps
+        ((0, True, 0.1), (0, True, 0.09), True),
+        ((0, True, 0.1), (0, True, 0.1), False),
+    ],
+)
+def test_different_checkpoints_are_recognized(first, second, differ):
+    statuses = {
+        rank: Status("pass", resumed=Resumed(*each)) for rank, each in enumerate([first, second])
+    }
+    assert bool(find_disagreement(statuses, 1)) == differ
+
+
+def describe_run(computed_s: np.ndarray) -> str:
+    monitor = Monitor([[rank] for rank in range(computed_s.shape[1])], is_speaker=False)
+    for row in computed_s:
+        monitor.add_times([PassTimes(row.max(), row.max() - own, "exact") for own in row])
+    return monitor.describe_run(0.0)
+
+
+@pytest.mark.parametrize("ranks", [2, 8])
+def test_jitter_and_pauses_make_no_rank_the_slowest_but_a_fifth_more_time_does(ranks):
+    for seed in range(20):
+        generator = np.random.default_rng(seed)
+        computed_s = np.where(generator.random((300, ranks)) < 0.15, 0.15, 0.03)
+        computed_s[100, 0] = 75.0
+        assert "slower" not in describe_run(computed_s)
+    computed_s = np.random.default_rng(0).normal(0.05, 0.005, (300, ranks))
+    computed_s[:, 1] += 0.01
+    assert re.search(
+        r"Rank 1 was slower than the others, by (9|10)\.\d ms", describe_run(computed_s)
+    )
+
+
+def compare_gradients(set_gradients) -> GradientComparison:
+    """Runs two ranks with three matrices, whose gradients `set_gradients(rank, *matrices)` sets."""
+    models = [[torch.zeros(20, 20) for _ in range(3)] for _ in range(2)]
+    comparisons = [GradientComparison(model, [0, 1]) for model in models]
+    for _ in range(60):
+        statuses = {}
+        for rank, (model, comparison) in enumerate(zip(models, comparisons, strict=True)):
+            set_gradients(rank, *model)
+            for parameter in reversed(model):
+                comparison.add_gradient(parameter)
+            comparison.add_step(is_averaged=True)
+            statuses[rank] = Status("pass", signs=comparison.pop())
+        for comparison in comparisons:
+            comparison.compare(statuses)
+    return comparisons[0]
+
+
+def test_unlike_data_is_found_behind_heads_that_the_ranks_do_not_share():
+    def set_gradients(rank, body, *heads):
+        heads[rank].grad = torch.randn(20, 20)
+        body.grad = torch.randn(20, 20) + 2 * rank - 1
+
+    assert compare_gradients(set_gradients).is_unlike
+
+
+def test_gradients_that_cannot_be_compared_do_not_count_as_alike():
+    def set_gradients(rank, body, *heads):
+        body.grad = torch.zeros(20, 20)
+        body.grad[rank] = 1.0
+
+    comparison = compare_gradients(set_gradients)
+    assert comparison.lacks_evidence and not comparison.alike_windows
 
 
 @pytest.mark.parametrize("dimensions", [1, 4, 256])

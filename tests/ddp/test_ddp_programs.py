@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
+from lasgd.storage.run_folder.progress import read_state, read_status
 from simulated_devices import needs_simulated_device
 from two_hosts import two_hosts
 from warm_python import Python
@@ -78,6 +79,8 @@ def assert_averaged(first: Rank, reference: Rank) -> None:
         "second_optimizer",
         "chained_wrappers",
         "optimizer_subclass",
+        "skipped_update",
+        "container",
     ],
 )
 def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, name):
@@ -89,8 +92,81 @@ def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, na
 def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
     first, _ = run("slow_rank")
     assert_averaged(first, run("plain", None)[0])
-    expected = r"lasgd: 200 steps took .* not wait about 12\d.\d ms .* Rank 1 was the slowest"
+    expected = r"lasgd: 200 steps took .* instead of about .* 12\d.\d ms .* Rank 1 was slower .*"
     assert re.match(expected, first.output.splitlines()[-1])
+    assert 15 < float(re.findall("slower than the others, by (.*) ms", first.output)[0]) < 40
+
+
+def test_all_ranks_use_the_learning_rate_of_rank_0_with_one_warning(run):
+    first, second = run("own_learning_rate")
+    assert_averaged(second, run("plain", None)[0])
+    assert first.output.count("learning rates") == second.output.count("learning rates") == 1
+    assert second.result["rates"] == pytest.approx(first.result["rates"])
+    assert first.result["rates"][0] > 0.009
+
+
+@pytest.mark.parametrize("machines", [(0, 1), (0, 0, 1, 1)])
+def test_parameters_without_an_optimizer_are_no_obstacle(run, machines):
+    first, *_ = run("head_first", machines=machines)
+    assert_averaged(first, run("head_first", None, machines)[0])
+    assert first.result["stats"]["lasgd/is_averaging"]
+
+
+def test_a_parameter_that_ddp_does_not_synchronize_is_left_as_it_is(run):
+    ranks = run("parameter_outside_the_wrapper")
+    references = run("parameter_outside_the_wrapper", None)
+    assert_averaged(ranks[0], references[0])
+    assert [rank.result["own"] for rank in ranks] == [rank.result["own"] for rank in references]
+
+
+def test_buffers_get_what_ddp_gives_them(run):
+    ranks = run("buffers")
+    assert [rank.result["total"] for rank in ranks] == [60, 61]
+    assert "'total' differ" in ranks[0].output and "exact DDP" not in ranks[0].output
+
+
+def test_averaging_begins_soon_after_the_link_has_become_slow(run):
+    first, _ = run("link_becomes_slow", FAST)
+    assert "would save little" in first.output
+    assert 140 < first.result["stats"]["lasgd/averaged_steps"] < 150
+    assert first.result["loss"] < 1.05 * run("plain", None)[0].result["loss"]
+
+
+def test_fixed_shards_of_a_small_data_set_are_no_unlike_data(run):
+    first, _ = run("small_data_set")
+    assert "196 were averaged" in first.output
+
+
+def test_a_silent_rank_is_reported_and_the_run_goes_on(run):
+    first, second = run("pause_with_the_interpreter_lock")
+    assert_averaged(first, run("plain", None)[0])
+    assert re.search("rank 0 has not responded for 2 s.* 1800 s\n.*rank 0 responds", second.output)
+    assert "respond" not in first.output
+
+
+def test_a_run_can_be_watched_and_its_mean_model_is_identical_on_all_ranks(run, tmp_path):
+    first, second = run("watched", LASGD_RUN=str(tmp_path / "run"))
+    assert first.result["mean"] == second.result["mean"]
+    biases = first.result["bias"], second.result["bias"]
+    assert biases[0] != biases[1] and first.result["mean_bias"] == pytest.approx(sum(biases) / 2)
+
+    stats = first.result["stats"]
+    assert all(isinstance(value, int | float) and value > 0 for value in stats.values()), stats
+    assert stats["lasgd/saved_s"] == pytest.approx(0.13 * stats["lasgd/averaged_steps"], rel=0.1)
+    assert read_status(tmp_path / "run") == "finished"
+    assert read_state(tmp_path / "run")["steps"] == 150  # pyright: ignore
+    assert list((tmp_path / "run" / "tensorboard").iterdir())
+
+
+def test_a_run_folder_that_cannot_be_written_costs_one_warning(run):
+    first, _ = run("plain", LASGD_RUN="/dev/null/run")
+    assert_averaged(first, run("plain", None)[0])
+    assert first.output.count("/dev/null/run") == 1
+
+
+def test_one_switch_leaves_the_optimizer_as_it_is(run):
+    first, _ = run("plain", LASGD_OPTIMIZER_FAMILY="unchanged")
+    assert "AdamW with your hyperparameters" in first.output.splitlines()[0]
 
 
 @pytest.mark.parametrize("machines", [(0, 0, 1, 1), (0, 0, 1)])
@@ -151,6 +227,7 @@ def test_a_deleted_model_is_freed_and_its_rounds_end(run):
         ("sharded_optimizer", {"LASGD_DDP": "averaging"}, "ZeroRedundancyOptimizer"),
         ("communicating_optimizer", {}, "communicates in its step"),
         ("unknown_optimizer", {}, "LASGD_OPTIMIZER_FAMILY=Adamax=FAMILY"),
+        ("foreign_optimizer", {"link": "1e5"}, "no torch.optim.Optimizer"),
         ("own_hook", {}, "communication hook"),
         ("uneven_inputs", {}, "uneven inputs"),
     ],
@@ -174,10 +251,12 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("skipped_step", "continuing as exact DDP.*skipped an optimizer step"),
-        ("skipped_step_with_state_in_groups", "continuing as exact DDP.*skipped"),
+        ("skipped_step", "continuing as exact DDP.*keep skipping optimizer steps"),
+        ("skipped_step_with_state_in_groups", "continuing as exact DDP.*keep skipping"),
         ("optimizer_that_communicates_later", "continuing as exact DDP.*communicates"),
         ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
+        ("body_updated_by_hand", "continuing as exact DDP.*keep changing"),
+        ("unlike_data_with_an_unused_head", "continuing as exact DDP.*unlike data"),
         ("exact_beside_another_wrapper", "All were exact"),
     ],
 )
@@ -185,6 +264,24 @@ def test_ranks_that_must_not_be_averaged_end_with_equal_weights(run, name, messa
     first, second = run(name)
     assert first.result == second.result
     assert re.search(message, first.output)
+
+
+def test_averaging_begins_again_when_the_data_has_become_alike(run):
+    first, _ = run("unlike_data_at_first")
+    switches = re.findall("averaging in|continuing as", first.output)
+    assert switches == ["averaging in", "continuing as", "averaging in"]
+
+
+def test_ranks_that_resume_from_different_checkpoints_stop_after_one_step(run):
+    for rank in run("other_checkpoint"):
+        assert rank.code == 1 and "step 1 done" not in rank.output
+        assert re.search("rank 0 begins after 50 steps.* rank 1 without optimizer", rank.output)
+
+
+def test_ctrl_c_is_called_ctrl_c(run):
+    first, second = run("interrupted")
+    assert "Ctrl-C has stopped rank 1" in first.output
+    assert "decided differently" not in first.output + second.output
 
 
 def test_ranks_that_resume_from_their_own_replicas_become_equal_in_an_exact_run(run):
@@ -198,7 +295,6 @@ def test_ranks_that_resume_from_their_own_replicas_become_equal_in_an_exact_run(
         ("stops_early", "rank 0 continues to train, but rank 1 has ended"),
         ("stops_early_at_barrier", "rank 1 waits in a collective that rank 0 has not called"),
         ("stops_early_and_trains_again", "rank 1 creates a new wrapper"),
-        ("own_learning_rate", "but to 0.001 on rank 1"),
         ("other_model", "disagree on the model"),
         ("other_family", "rank 0 has adamw, and rank 1 has lion"),
         ("unfit_family", "rank 1: the optimizer family 'adam' does not fit SGD"),

@@ -171,11 +171,12 @@ def main():
             results += collectives(group, False)
     results += [*objects_and_messages(), *store_operations(), *trainings()]
     torch.save(results, f"{sys.argv[1]}/{RANK}.pt")
-    if dist.get_backend() == "lasgd":
+    if dist.group.WORLD.name() == "lasgd":
         dist.destroy_process_group()
         dist.init_process_group(backend)
         check_beyond_gloo()
-    print(f"backend {dist.get_backend()}")
+    assert dist.get_backend() == backend  # programs such as Ignite check it
+    print(f"backend {dist.group.WORLD.name()}")
     dist.barrier()
     dist.destroy_process_group()
 

@@ -1,13 +1,15 @@
 """Small programs for DistributedDataParallel: `ddp_programs.py NAME` runs the function NAME.
 
-With LINK_BYTES_PER_S, lasgd believes that it has measured this link. The kernel then limits the
-rounds to it, whereas exact steps keep the speed of loopback. Each rank prints a line of JSON.
+With LINK_BYTES_PER_S, lasgd believes that it has measured this link, and that exact passes wait for
+it. The kernel limits the rounds to it, whereas exact steps keep the speed of loopback.
+Each rank prints a line of JSON.
 """
 
-import contextlib
 import copy
+import ctypes
 import gc
 import json
+import math
 import os
 import signal
 import sys
@@ -21,7 +23,11 @@ from torch import nn
 from torch.nn.functional import cross_entropy, softplus
 from torch.nn.parallel import DistributedDataParallel
 
+import lasgd
+from lasgd.ddp import lockstep
 from lasgd.ddp.handshake import AllReduceCost, Handshake
+from lasgd.ddp.timing import PassTimer, PassTimes
+from lasgd.ddp.wrapper import TorchDDP
 from lasgd.runtime.membership.broadcast import digest
 
 RANK = int(os.environ["RANK"])
@@ -41,8 +47,16 @@ def mlp(outputs=6, width=96):
 
 
 class Training:
-    def __init__(self, module=None, steps=200, optimizer=torch.optim.AdamW, lr=0.01, **options):
-        self.model = DistributedDataParallel(module or mlp(), **options)
+    def __init__(
+        self,
+        module=None,
+        steps=200,
+        optimizer=torch.optim.AdamW,
+        lr=0.01,
+        wrap=DistributedDataParallel,
+        **options,
+    ):
+        self.model = wrap(module or mlp(), **options)
         self.optimizer = optimizer(self.model.parameters(), lr=lr)
         self.schedule = torch.optim.lr_scheduler.CosineAnnealingLR(self.optimizer, steps)
         self.steps = range(steps)
@@ -157,9 +171,10 @@ def second_training():
     return Training(first.model.module).run()
 
 
-def second_optimizer():
-    training = Training(steps=30)
-    training.run()
+def second_optimizer(training=None):
+    if training is None:
+        training = Training(steps=30)
+        training.run()
     training.optimizer = torch.optim.AdamW(training.model.parameters(), 0.01)
     training.schedule = torch.optim.lr_scheduler.CosineAnnealingLR(training.optimizer, 200)
     training.steps = range(200)
@@ -222,12 +237,134 @@ def clipped_sgd_with_a_clamp():
     return training.result()
 
 
+def skipped_update():
+    """Under DDP, the NaN reaches all ranks, and all skip the step and the schedule."""
+    training = Training()
+    for step in training.steps:
+        training.optimizer.zero_grad()
+        (training.loss() * (math.nan if (RANK, step) == (1, 40) else 1)).backward()
+        if nn.utils.clip_grad_norm_(training.model.parameters(), 5.0).isfinite():
+            training.optimizer.step()
+            training.schedule.step()
+    return training.result()
+
+
+def own_learning_rate():
+    training = Training()
+    group = training.optimizer.param_groups[0]
+    rates = []
+    training.optimizer.register_step_pre_hook(lambda *_: rates.append(group["lr"]))
+    result = training.run(lambda step: (RANK, step) == (1, 30) and group.update(lr=0.001))
+    return result | {"rates": rates[40:]}
+
+
+def head_first():
+    training = Training(steps=30)
+    training.optimizer.param_groups[0]["params"][:-2] = []
+    training.run()
+    stats = lasgd.stats()
+    return second_optimizer(training) | {"stats": stats}
+
+
+def parameter_outside_the_wrapper():
+    training = Training()
+    own = torch.zeros((), requires_grad=True)
+    own_optimizer = {"params": [own], "betas": (0.9, 0.999), "weight_decay": 0.0}
+    training.optimizer.add_param_group(own_optimizer)
+    training.schedule = torch.optim.lr_scheduler.CosineAnnealingLR(training.optimizer, 200)
+    for _ in training.steps:
+        training.step(training.loss() + (1 - 2 * RANK) * own)
+    return training.result() | {"own": own.item()}
+
+
+def container():
+    class Container(DistributedDataParallel):
+        def __init__(self, module):
+            super(DistributedDataParallel, self).__init__()
+            self.inner = DistributedDataParallel(module)
+            self.module = module
+
+        def forward(self, x):
+            return self.inner(x)
+
+    training = Training(wrap=Container)
+    return training.run()
+
+
+def small_data_set():
+    """Each rank keeps its ten batches, as if the program did not call `set_epoch`."""
+    training = Training()
+    batches = [batch() for _ in range(10)]
+    for step in training.steps:
+        time.sleep(STEP_S)
+        x, y = batches[step % 10]
+        training.step(cross_entropy(training.model(x), y))
+    return training.result()
+
+
+def buffers():
+    """All ranks write the same values to the queue, and their own values to the sum."""
+    module = mlp()
+    module.register_buffer("queue", torch.zeros(100))
+    training = Training(module, steps=100)
+
+    def write(step):
+        module.queue[step] = step
+        assert module.queue.tolist() == [*range(step + 1), *[0] * (99 - step)]
+
+    training.run(write)
+    assert not coordinator()._reductions[0].different_buffers
+
+    module.register_buffer("total", torch.zeros(()))
+    module.register_forward_hook(
+        lambda module, *_: totals.append(module.total.add_(1 + RANK).item())
+    )
+    totals = []
+    Training(module, steps=60).run()
+    return {"total": totals[59]}
+
+
+def watched():
+    assert lasgd.stats() == {}
+    module = mlp().insert(1, nn.BatchNorm1d(96))
+    training = Training(module, steps=150)
+    training.schedule = torch.optim.lr_scheduler.ConstantLR(training.optimizer, 1.0)
+    keys = set()
+    result = training.run(lambda step: keys.add(tuple(lasgd.stats())))
+    assert len(keys) == 1
+    mean = lasgd.mean_model(training.model)
+    assert type(mean) is nn.Sequential and training.result()["digest"] == result["digest"]
+    return result | {
+        "stats": lasgd.stats(),
+        "bias": module[0].bias[0].item(),
+        "mean_bias": mean[0].bias[0].item(),
+        "mean": [digest(tensor) for tensor in mean.state_dict().values()],
+    }
+
+
+def link_becomes_slow():
+    def change_link(step):
+        if step == 49:
+            os.environ["LINK_BYTES_PER_S"] = "4e5"
+
+    return Training().run(change_link) | {"stats": lasgd.stats()}
+
+
+def pause_with_the_interpreter_lock():
+    lockstep.SILENT_S = 2.0
+
+    def pause(step):
+        if (RANK, step) == (0, 100):
+            ctypes.PyDLL(None).sleep(4)
+
+    return Training().run(pause)
+
+
 def frozen_base():
     module = mlp(width=2000)
     module[:-1].requires_grad_(False)
     Training(module, steps=12).run()
-    cluster = next(iter(sys.modules["lasgd.ddp.registration"]._coordinators.values())).cluster
-    return {"bytes": cluster._group.bytes_sent}
+    return {"bytes": coordinator().cluster._group.bytes_sent}
 
 
 def deleted():
@@ -322,8 +459,9 @@ def uneven_inputs():
     return training.result()
 
 
-def unlike_data():
-    training = Training(mlp(width=128), steps=2000)  # long enough to converge with any seed
+def unlike_data(training=None):
+    # It is long enough to converge with any seed.
+    training = training or Training(mlp(width=128), steps=2000)
 
     def closure():
         time.sleep(STEP_S * (training.schedule.last_epoch < 100))
@@ -366,8 +504,11 @@ def skipped_step(training=None):
     for step in training.steps:
         training.optimizer.zero_grad()
         training.loss().backward()
-        if (RANK, step) != (1, 30):
+        if RANK == 0 or not 30 <= step < 40:
             training.optimizer.step()
+        stats = lasgd.stats()
+        if stats["lasgd/steps"] - stats["lasgd/averaged_steps"] > 6:  # before averaging resumes
+            break
     return training.result()
 
 
@@ -378,6 +519,41 @@ def manual_updates():
         training.loss().backward()
         for parameter in training.model.parameters():
             parameter.data -= 0.1 * parameter.grad
+    return training.result()
+
+
+def body_updated_by_hand():
+    training = Training(steps=80)
+    training.optimizer.param_groups[0]["params"][:-2] = []
+    for _ in training.steps:
+        training.model.zero_grad()
+        training.step()
+        training.model.module[0].weight.data -= 0.1 * training.model.module[0].weight.grad
+    return training.result()
+
+
+def foreign_optimizer():
+    training = Training(steps=3)
+    del training.optimizer, training.schedule
+    gc.collect()
+    for _ in training.steps:
+        training.loss().backward()
+    return training.result()
+
+
+def unlike_data_with_an_unused_head():
+    module = mlp(width=128)
+    module[-1].unused = nn.Linear(1, 1)
+    return unlike_data(Training(module, steps=100, find_unused_parameters=True))
+
+
+def unlike_data_at_first():
+    training = Training(mlp(width=128), steps=300)
+    for step in training.steps:
+        time.sleep(STEP_S)
+        x, y = batch(96)
+        is_own = y % 2 == RANK if step < 100 else slice(48)
+        training.step(cross_entropy(training.model(x[is_own]), y[is_own]))
     return training.result()
 
 
@@ -416,8 +592,21 @@ def stops_early_and_trains_again():
     plain()
 
 
-def own_learning_rate():
-    on_rank_1(lambda training: training.optimizer.param_groups[0].update(lr=0.001))
+def other_checkpoint():
+    module = mlp()
+    earlier = torch.optim.AdamW(module.parameters())
+    module(batch()[0]).sum().backward()
+    for _ in range(50 * (RANK == 0)):
+        earlier.step()
+    state = earlier.state_dict()
+    del earlier
+    training = Training(module)
+    training.optimizer.load_state_dict(state)
+    training.run(lambda step: print(f"step {step} done"))
+
+
+def interrupted():
+    on_rank_1(lambda training: signal.raise_signal(signal.SIGINT))
 
 
 def killed():
@@ -429,8 +618,6 @@ def frozen():
 
 
 def frozen_in_collective():
-    from lasgd.ddp import lockstep
-
     lockstep.GRACE_S = 1.0
     Training(steps=30).run()
     if RANK == 1:
@@ -461,7 +648,7 @@ def other_version():
 
 
 def rank_without_lasgd():
-    kind = DistributedDataParallel.__base__ if RANK else DistributedDataParallel
+    kind = TorchDDP if RANK else DistributedDataParallel
     kind(mlp())
 
 
@@ -470,10 +657,27 @@ def exits():
     sys.exit(7)
 
 
+def coordinator():
+    return next(iter(sys.modules["lasgd.ddp.registration"]._coordinators.values()))
+
+
+def link_cost():
+    return AllReduceCost(1e-4, float(os.environ["LINK_BYTES_PER_S"]))
+
+
+def with_waits_for_the_link(timer, kind, end_pass=PassTimer.end_pass):
+    sizes = [each.gradient_bytes for each in coordinator()._reductions]
+    wait_s = link_cost().duration_s(max(sizes, default=0))
+    return [
+        PassTimes(STEP_S + wait_s, wait_s, "exact") if times.kind == "exact" else times
+        for times in end_pass(timer, kind)
+    ]
+
+
 if __name__ == "__main__":
-    with contextlib.suppress(KeyError):
-        cost = AllReduceCost(1e-4, float(os.environ["LINK_BYTES_PER_S"]))
-        Handshake.wait_cost = lambda handshake: cost
+    if "LINK_BYTES_PER_S" in os.environ:
+        Handshake.wait_cost = lambda handshake: link_cost()
+        PassTimer.end_pass = with_waits_for_the_link
     dist.init_process_group(
         "gloo", os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
     )

@@ -75,8 +75,9 @@ class RunOptions:
     """Keep NCCL or Gloo between machines too. That needs a trusted network with open ports."""
     allow_differences: Annotated[bool, _DDP] = False
     """Start even if the machines have different scripts or arguments."""
-    timeout: Annotated[float, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = 60.0
+    timeout: Annotated[float | None, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = None
     """Seconds after which an unresponsive machine counts as lost. Set it on the first machine.
+    Default: the timeout of the program's process group.
 
     With --elastic, neither this option nor its environment variable may be set.
     """
@@ -224,7 +225,7 @@ def _check_options(options: RunOptions) -> None:
         raise ConfigurationError("--ranks should be at least 1, and --max-restarts at least 0")
     if not 0 <= options.wait <= MAX_SECONDS:
         raise ConfigurationError(f"--wait should be a number of seconds, got {options.wait:g}")
-    if not MIN_TIMEOUT_S <= options.timeout <= MAX_SECONDS:
+    if options.timeout is not None and not MIN_TIMEOUT_S <= options.timeout <= MAX_SECONDS:
         raise ConfigurationError(
             f"--timeout should be a number of seconds from {MIN_TIMEOUT_S:g} on"
         )

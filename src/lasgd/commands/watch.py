@@ -12,8 +12,8 @@ from lasgd.recipe.display import POLL_INTERVAL_S, ProgressDisplay, print_summary
 from lasgd.storage.run_folder.progress import newest_run, read_state, read_status
 
 HELP = (
-    "Monitor a training run.\n\nFor `lasgd train` and for your own "
-    "loop with lasgd.attach(run=...), it shows the progress, the loss and the state of each rank. "
+    "Monitor a training run.\n\nFor a DDP program with LASGD_RUN=FOLDER, for `lasgd train` and for "
+    "your own loop with lasgd.attach(run=...), it shows the progress and the state of each rank. "
     "It only reads files, so you can start and stop it at any time. It exits when the run ends, "
     "with code 0 if the run finished and 1 otherwise."
 )

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -261,6 +262,28 @@ def wait_device(device: torch.device) -> None:
         current_stream(device).synchronize()
     elif device.type == "mps":
         torch.mps.synchronize()
+
+
+class Timestamp:
+    """The moment at which a device reaches this point of the calling thread's operations."""
+
+    def __init__(self, device: torch.device):
+        self._host_s = time.perf_counter()
+        self._event: Any = None
+        if has_streams(device):
+            self._event = _module(device).Event(enable_timing=True)
+            self._event.record(current_stream(device))
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the device has reached this point."""
+        return self._event is None or self._event.query()
+
+    def seconds_until(self, later: Timestamp) -> float:
+        """Returns the time between two complete timestamps."""
+        if self._event is None:
+            return later._host_s - self._host_s
+        return max(0.0, self._event.elapsed_time(later._event) / 1000)
 
 
 # Copies

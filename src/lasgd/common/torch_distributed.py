@@ -38,6 +38,15 @@ def _count_collectives(group: Any) -> int:
     return 0
 
 
+def group_timeout_s(group: Any) -> float:
+    """Returns the timeout of a process group's collectives, or else PyTorch's default."""
+    if hasattr(group, "timeout_s"):  # lasgd's own backend
+        return group.timeout_s
+    with contextlib.suppress(AttributeError, IndexError, RuntimeError):
+        return group._get_backend(group._device_types[0]).options._timeout.total_seconds()
+    return dist.default_pg_timeout.total_seconds()
+
+
 def gloo_build() -> str:
     """Returns the system and the release of PyTorch, such as "Linux 2.13", or "" without Gloo.
 

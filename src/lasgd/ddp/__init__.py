@@ -4,15 +4,21 @@
     __main__      `python -m lasgd.ddp`, which gives that class to an unedited program
     patching      replaces PyTorch's class; `bootstrap/` repeats that in child processes
     registration  connects each new wrapper to the coordinator of its process
+    choice        the states of a run, and when it changes them; without I/O
     coordinator   switches all ranks between exact DDP and averaging
     reduction     reduces the gradients of one wrapper, over all ranks or within a node
     engine        the runtime of `attach`, with a fixed group and no budget
+    link_share    limits the rate of the rounds, for the program's own collectives
     lockstep      limits how far a rank may run ahead, and detects ranks that differ or are lost
     handshake     compares the ranks and measures the link, in the wrapper's constructor
     machines      groups the ranks into nodes, and opens lasgd's connections between them
-    timing        estimates whether averaging would be faster than exact DDP
-    optimizers    finds the program's optimizers, and resets them when averaging ends
+    timing        measures how long each pass takes and waits
+    optimizers    finds and watches the program's optimizers, and resets them when averaging ends
     unlike_data   detects ranks whose data has different distributions
+    unaveraged    watches the buffers, and the parameters that have no optimizer
+    mean          `lasgd.mean_model`
+    monitor       the statistics of a run, and the lines that describe it
+    recording     writes those statistics to a run folder
     notices       prints messages for the user
 
 A *pass* is a backward pass in which DDP would all-reduce gradients. All ranks of a correct DDP

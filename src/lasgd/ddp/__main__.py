@@ -4,7 +4,10 @@ usage: torchrun ... -m lasgd.ddp SCRIPT [ARGUMENTS]
        torchrun ... -m lasgd.ddp -m MODULE [ARGUMENTS]
 
 LASGD_DDP=exact or LASGD_DDP=averaging forces that mode. Otherwise lasgd chooses by measuring.
-LASGD_DDP_TIMEOUT_S is the time after which a rank that does not respond ends the run (default 60).
+LASGD_DDP_TIMEOUT_S is the time after which a rank that does not respond ends the run. The default
+is the timeout of the program's process group.
+LASGD_RUN=FOLDER records the run for `lasgd watch` and TensorBoard.
+LASGD_OPTIMIZER_FAMILY=unchanged leaves the optimizer's hyperparameters as they are.
 """
 
 from __future__ import annotations
@@ -32,8 +35,11 @@ def main() -> None:
             registration.wait_ended()
         elif os.environ.get("RANK") == "0":
             report("nothing was averaged, because this process has not used DDP over all ranks")
-    except LasgdError as error:
-        sys.exit(f"lasgd: {error}")
+    except BaseException as error:
+        sys.last_value = error  # from which the other ranks learn at the exit why this one ends
+        if isinstance(error, LasgdError):
+            sys.exit(f"lasgd: {error}")
+        raise
 
 
 def _run(arguments: list[str]) -> None:

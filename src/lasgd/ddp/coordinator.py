@@ -1,46 +1,54 @@
 """Switches all ranks between exact DDP and averaging, at the same pass.
 
-    measuring ──the link is slow──> averaging ──an assumption fails──> exact
-        └──────────the link is fast, or the program is unsuitable────────^
-
-Steps are exact while measuring. A new wrapper or a new optimizer begins a new measurement. A
-process has one coordinator for all its wrappers, because they share the link.
+choice.py has the states, and this module performs their transitions. A process has one coordinator
+for all its wrappers, because they share the link.
 """
 
 from __future__ import annotations
 
+import os
 import threading
+import time
 import weakref
 from collections.abc import Mapping
 from typing import Any
 
-import torch
+import torch.distributed as dist
 from torch import Tensor
-from torch.optim import Optimizer
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 
 from lasgd.ddp import optimizers
+from lasgd.ddp.choice import MIN_SHARE, Choice, Event, State
 from lasgd.ddp.engine import Engine, find_unsupported
-from lasgd.ddp.lockstep import Lockstep, Status
+from lasgd.ddp.handshake import Handshake
+from lasgd.ddp.lockstep import LEAD, Collator, Lockstep, Status
 from lasgd.ddp.machines import Cluster
-from lasgd.ddp.notices import format_duration, report
-from lasgd.ddp.optimizers import CollectiveWatch, WarmUp
+from lasgd.ddp.monitor import Monitor
+from lasgd.ddp.notices import format_duration
+from lasgd.ddp.optimizers import OptimizerWatch
 from lasgd.ddp.reduction import Reduction
-from lasgd.ddp.timing import MAX_PASSES, Measurement, Summary
+from lasgd.ddp.timing import Kind, PassTimer, PassTimes
+from lasgd.ddp.unlike_data import GradientComparison
 from lasgd.runtime.membership.broadcast import digest
-from lasgd.runtime.optimizer.override import has_known_step
 
-LEAD = 6
-"""The number of passes by which a rank may be ahead of the slowest one."""
+FIRST_PASSES = 3
+"""In the first passes of a training, no rank may lead, so that all decide without a delay."""
+SETTLED_PASSES = 24
+"""A training that has been exact for this many passes says so."""
+ALIKE_WINDOWS = 16
+"""After unlike data, the gradients must look alike for this many windows."""
 END_WAIT_S = 2.0
 """A rank that has ended waits for a slower rank as long as that rank makes a pass this often."""
 
 UNLIKE_DATA = (
-    "the ranks have unlike data: their gradients keep differing in the same direction. Shuffle "
+    "the gradients of the ranks keep differing in the same direction, as with unlike data. Shuffle "
     "the data across the ranks to average"
+)
+NO_EVIDENCE = (
+    "the ranks have no dense gradient in common, so unlike data cannot be detected. Make sure that "
+    "the data is shuffled across the ranks"
+)
+OTHER_RATES = (
+    "the learning rates of the ranks have come to differ, so all ranks now use that of rank 0"
 )
 BYPASSED = (
     "training without LASGD, because the optimizer steps without a backward pass through the DDP "
@@ -50,57 +58,47 @@ BYPASSED_STEPS = 3
 """The optimizer steps without a pass after which BYPASSED is printed. A program may take fewer
 steps before training, only to create the optimizer's state."""
 _EQUALIZED = "from the mean weights, with new optimizer state"
-_FORCED = 'the mode is "averaging"'
-_NEW_OPTIMIZER = "a new optimizer"
 
 
 class Coordinator:
-    """Chooses between exact DDP and averaging, and owns the connections and the engine.
-
-    Only the training thread calls it.
-    """
+    """Owns the connections, the choice and the engine. Only the training thread calls it."""
 
     def __init__(self, cluster: Cluster, timeout_s: float):
         self.cluster = cluster
-        self.watches_passes = True
-        """Whether passes are checked. False once a run that was never averaged stays exact."""
+        self.monitor = Monitor(cluster.nodes, cluster.is_first_on_machine)
+        self.timer: PassTimer | None = None
+        self.gradients: GradientComparison | None = None
         self.has_scaler = False
         """Whether the program has a GradScaler on any rank."""
+        self._say = self.monitor.say
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s)
-        self._summary = Summary()
+        self._choice = Choice()
+        self._times = Collator[PassTimes](cluster.leaders)
+        self._kind: Kind = "exact"  # of the current pass
+        self._passes = 0  # of the current training
+        self._has_new_pass = False
+        self._has_explained = False
         self._reductions: list[Reduction] = []  # the wrappers of the current training
-        self._measurement: Measurement | None = None
         self._engine: Engine | None = None
-        self._optimizers: list[Optimizer] = []  # the optimizers that are or were averaged
-        self._stepped = weakref.WeakKeyDictionary[Optimizer, int]()
-        self._has_new_optimizer = False
-        self._said = ""
-        self._warm_up = WarmUp()
-        self._collectives = CollectiveWatch(lambda: self._engine is not None)
-        # These global hooks enclose an engine's hooks, which change the learning rate too.
-        uncompiled: Any = torch.compiler.disable
-        self._step_hooks = (
-            register_optimizer_step_pre_hook(uncompiled(self._warm_up.before_step)),
-            register_optimizer_step_pre_hook(uncompiled(self._collectives.before_step)),
-            register_optimizer_step_post_hook(uncompiled(self._on_step)),
-        )
+        self._optimizers = OptimizerWatch(lambda: self._parameters, self._on_step)
+        self._recorder: Any = None
 
     # Wrappers
 
-    def wait_reached(self, event: Any, timeout_s: float | None = None) -> None:
+    def wait_reached(self, status: Status, timeout_s: float | None = None) -> None:
         """Waits until all nodes create a wrapper or end. Raises PeerError if a node does not."""
-        self._lockstep.send(Status(event))
+        self._lockstep.send(status)
         try:
-            self._lockstep.wait_compared(0, timeout_s)
+            self._wait_flushed(timeout_s)
         finally:
-            self._stop_engine()
+            self._move(Event.CHANGE)
 
     def add(self, wrapper: Any, mode: str) -> Reduction:
         """Adds a wrapper to the training that is about to begin."""
-        if self._measurement is None or self._measurement.passes:
+        if self._passes:
+            self._passes = 0
             self._reductions = []
-            self._optimizers = []
-            self._measure()
+        self._optimizers.forget_wrappers()
         reduction = Reduction(wrapper, mode, self)
         self._reductions.append(reduction)
         weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
@@ -114,209 +112,253 @@ class Coordinator:
         # The garbage collector may also call this on one of the threads that would be joined.
         if not self._reductions and not threading.current_thread().name.startswith("lasgd"):
             self._stop_engine()
-            self._optimizers = []
+            self._optimizers.averaged = []
+            self.gradients = None
 
     def allow_uneven_inputs(self) -> None:
         """Makes the run exact, and stops comparing the passes of the ranks."""
-        self._use_exact("the program uses join() for uneven inputs")
-        self.watches_passes = False
-
-    # Passes and steps
-
-    def begin_forward(self, reduced_bytes: int) -> None:
-        """Counts a forward pass with gradients, of which DDP would reduce `reduced_bytes`."""
-        self._summary.add_forward(reduced_bytes and self.cluster.cost.duration_s(reduced_bytes))
-        if self._measurement:
-            self._measurement.start_clock()
-
-    def wait_pass(self, reduction: Reduction) -> None:
-        """Compares the ranks at a pass, and switches between exact DDP and averaging if needed.
-
-        Collective, but a rank may be up to LEAD passes ahead. Raises PeerError.
-        """
-        if not self.watches_passes:
-            return
-        self._lockstep.send(self._status())
-        statuses = self._lockstep.wait_compared(LEAD)
-        self._summary.add_statuses(statuses)
-        if self._engine:
-            self._check(self._engine, statuses, reduction.mode)
-        if reduction not in self._reductions:  # it is trained along with a newer wrapper
-            self._reductions.append(reduction)
-            self._measure()
-        if self._measurement:
-            self._wait_chosen(self._measurement, reduction)
-
-    def _on_step(self, optimizer: Optimizer, *_: Any) -> None:
-        self._warm_up.after_step()
-        self._collectives.after_step(optimizer)
-        self._summary.add_step(self._engine is not None)
-        if self._engine and optimizer not in self._stepped and optimizer not in self._optimizers:
-            self._has_new_optimizer |= self._is_wrapped(optimizer)
-        steps = self._stepped[optimizer] = self._stepped.get(optimizer, 0) + 1
-        is_suspicious = self._measurement and not self._measurement.passes
-        if is_suspicious and steps == BYPASSED_STEPS and self._is_wrapped(optimizer):
-            self._say(BYPASSED)
-
-    def _is_wrapped(self, optimizer: Optimizer) -> bool:
-        return bool(optimizers.optimizers_of(self._parameters, [optimizer]))
+        self._move(Event.NEVER, "the program uses join() for uneven inputs")
 
     @property
     def _parameters(self) -> list[Tensor]:
         return [parameter for each in self._reductions for parameter in each.parameters]
 
-    def _status(self) -> Status:
-        lr = optimizers.total_lr(self._optimizers)
-        if not self._engine:
-            return Status("pass", lr=lr)
-        problem = _NEW_OPTIMIZER if self._has_new_optimizer else self._engine.check_pass()
-        problem = problem or self._collectives.find(self._optimizers)
-        steps = sum(self._stepped.get(optimizer, 0) for optimizer in self._optimizers)
-        return Status("pass", problem, lr, steps, self._engine.sampler.pop())
+    # Passes and steps
 
-    def _check(self, engine: Engine, statuses: Mapping[int, Status], mode: str) -> None:
-        """Ends the averaging if one of its assumptions has failed."""
-        problem = max((status.problem for status in statuses.values()), default="")
-        if problem == _NEW_OPTIMIZER:
-            self._measure()
-        elif problem:
-            self._use_exact(problem)
-        elif len({status.steps for status in statuses.values()}) > 1:
-            self._use_exact(
-                "some ranks have skipped an optimizer step. To average, all-reduce the condition "
-                "for skipping"
-            )
-        elif engine.comparison.has_unlike_data(statuses):
-            if mode == "averaging":
-                self._say(f"the result may be worse than DDP's, because {UNLIKE_DATA}")
+    def begin_forward(self, reduction: Reduction) -> None:
+        """Starts the clocks and the recording, at the first forward pass with gradients."""
+        if self.timer is not None:
+            return
+        if self.cluster.rank == 0 and (folder := os.environ.get("LASGD_RUN")):
+            from lasgd.ddp.recording import DdpRecorder  # pydantic is slow to import
+
+            model = type(reduction.module).__name__
+            self._recorder = DdpRecorder(folder, self.monitor, model, dist.get_world_size())
+        self.timer = PassTimer(reduction.parameters[0].device)
+        self.monitor.start_clock()
+
+    def wait_pass(self, reduction: Reduction, timer: PassTimer) -> None:
+        """Compares the ranks at a pass, and switches between exact DDP and averaging if needed.
+
+        Collective, but while averaging, a rank may be up to LEAD passes ahead. Raises PeerError.
+        """
+        times = timer.end_pass(self._kind)
+        self.monitor.totals.waited_s += sum(each.wait_s for each in times)
+        self._passes += 1
+        self._has_new_pass = True
+        self._optimizers.passes += 1
+        self._kind = "averaged" if self._engine else "exact"
+        if self._choice.state is State.FIXED:
+            return
+
+        # While they are exact, the ranks wait for each other in the all-reduce anyway.
+        lead = LEAD if self._engine else len(self._reductions)
+        self._lockstep.send(self._status(times, reduction))
+        with timer.waiting():
+            compared = self._lockstep.wait_compared(lead if self._passes > FIRST_PASSES else 0)
+        for statuses in compared:
+            self._add_times(statuses)
+        for statuses in compared:
+            self._wait_followed(statuses, reduction)
+        if reduction not in self._reductions:  # it is trained along with a newer wrapper
+            self._reductions.append(reduction)
+            self._move(Event.CHANGE)
+        self._wait_chosen(reduction)
+        if reduction.node_group:
+            self.monitor.totals.saved_s += max(0.0, self._choice.wait_s - self._cost_s)
+
+    def _on_step(self, steps: int) -> None:
+        """Counts a step of an optimizer that has now taken `steps`."""
+        if self._has_new_pass:
+            self._has_new_pass = False
+            self.monitor.add_step()
+            if self.gradients:
+                self.gradients.add_step(self._engine is not None)
+        elif steps == BYPASSED_STEPS and not self._passes:
+            self._say(BYPASSED)
+
+    def _status(self, times: list[PassTimes], reduction: Reduction) -> Status:
+        status = self._optimizers.pop_status()._replace(times=times)
+        if reduction.mode == "exact":
+            status = status._replace(resumed=None)
+        if self.gradients:
+            status = status._replace(signs=self.gradients.pop())
+        return self._engine.add_pass(status) if self._engine else status
+
+    def _add_times(self, statuses: Mapping[int, Status]) -> None:
+        for times in self._times.add({rank: each.times for rank, each in statuses.items()}):
+            self._choice.add_pass(times, self._cost_s)
+            if times[0].kind != "switch":
+                self.monitor.add_times(times)
+
+    @property
+    def _cost_s(self) -> float:
+        return max((each.averaging_cost_s for each in self._reductions), default=0.0)
+
+    def _wait_flushed(self, timeout_s: float | None = None) -> None:
+        """Waits for all statuses so far, of which only the times concern a new engine."""
+        for statuses in self._lockstep.wait_compared(0, timeout_s):
+            self._add_times(statuses)
+
+    def _wait_followed(self, statuses: Mapping[int, Status], reduction: Reduction) -> None:
+        """Reacts to what the nodes have reported at one pass."""
+        if self._optimizers.follow_rates(statuses):
+            self._say(OTHER_RATES)
+        if any(status.has_changed for status in statuses.values()):
+            self._move(Event.CHANGE)
+        if self._engine:
+            problem = max(status.problem for status in statuses.values())
+            problem = problem or optimizers.find_skipped(statuses)
+            if problem:
+                self._move(Event.OBSTACLE, problem)
             else:
-                self._use_exact(UNLIKE_DATA)
+                self._engine.share_buffers(statuses)
+        if self._engine and any(status.is_link_faster for status in statuses.values()):
+            self._wait_link_measured(self._engine, reduction)
+        if self.gradients:
+            self._compare_gradients(self.gradients, statuses, reduction.mode)
+
+    def _wait_link_measured(self, engine: Engine, reduction: Reduction) -> None:
+        before_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
+        self.cluster.cost = Handshake(reduction.wrapper).wait_cost()
+        engine.link_share.update()
+        self._choice.wait_s *= self.cluster.cost.duration_s(reduction.gradient_bytes) / before_s
+        is_useless = self._choice.wait_s < MIN_SHARE / 2 * self.monitor.totals.step_s
+        if reduction.mode == "auto" and all(self.cluster.wait_gathered("a vote", is_useless, bool)):
+            self._move(Event.NO_FASTER, "the link has become fast enough")
+
+    def _compare_gradients(
+        self, gradients: GradientComparison, statuses: Mapping[int, Status], mode: str
+    ) -> None:
+        gradients.compare(statuses)
+        if not self._engine:
+            if gradients.alike_windows >= ALIKE_WINDOWS * self._choice.fallbacks:
+                self._move(Event.ALIKE)
+        elif gradients.lacks_evidence:
+            self._say(NO_EVIDENCE)
+            self.gradients = None
+        elif gradients.is_unlike and mode == "averaging":
+            self._say(f"the result may be worse than DDP's, because {UNLIKE_DATA}")
+            self.gradients = None
+        elif gradients.is_unlike:
+            self._move(Event.UNLIKE, UNLIKE_DATA)
 
     # Switching
 
-    def _measure(self) -> None:
-        self._stop_engine()
-        self._measurement = Measurement(self.cluster.cost)
-        self.watches_passes = True
-        self._stepped.clear()
-
-    def _wait_chosen(self, measurement: Measurement, reduction: Reduction) -> None:
-        is_due = measurement.add_pass(reduction.gradient_bytes, reduction.parameters[0].is_cpu)
-        is_final = measurement.passes >= MAX_PASSES
-        duration = format_duration(self.cluster.cost.duration_s(reduction.gradient_bytes))
-        reason = f"an all-reduce of the gradients takes about {duration}"
-        if reduction.mode == "averaging":
-            self._wait_started(_FORCED, is_final)
-        elif reduction.mode == "exact" or self.cluster.is_one_machine:
-            reason = reduction.find_obstacle() or "all ranks are on one machine"
+    def _move(self, event: Event, reason: str = "") -> None:
+        """Changes the state, and ends the averaging if the new state has none."""
+        self._choice.move(event)
+        if reason and self._engine:
+            self._say(f"continuing as exact DDP {_EQUALIZED}, because {reason}")
+        elif reason and not (self._has_explained and self._choice.fallbacks):
             self._say(f"using exact DDP, because {reason}")
-            if is_final:
-                self._wait_settled(reduction, reason)
-        elif is_due:
-            vote = measurement.favors_averaging()
-            if all(self.cluster.wait_gathered("the choice", vote, bool)):
-                self._wait_started(f"{reason}, a large part of a DDP step", is_final)
-            elif is_final:
-                self._wait_settled(reduction, f"{reason}, so averaging would save little")
+        self._has_explained |= bool(reason)
+        if not self._choice.is_averaging:
+            self._stop_engine()
+            if self._choice.state is not State.UNLIKE_DATA:
+                self.gradients = None
 
-    def _wait_settled(self, reduction: Reduction, reason: str) -> None:
-        """Ends a measurement that has not chosen averaging."""
-        self._use_exact(reason)
+    def _wait_chosen(self, reduction: Reduction) -> None:
+        is_forced = reduction.mode == "averaging"
+        never = ""
+        if self._passes <= SETTLED_PASSES and not self._engine:
+            never = reduction.find_obstacle()
+            if self.cluster.is_one_machine and not is_forced:
+                never = never or "all ranks are on one machine"
+        if reduction.first_forward_s and not self._engine:
+            self._move(Event.FIRST_PASS)
+            own_s = time.perf_counter() - reduction.first_forward_s
+            forward_s = max(self.cluster.wait_gathered("the forward pass", own_s, float))
+            all_reduce_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
+            self._choice.add_estimate(all_reduce_s, forward_s + self._cost_s)
+        reduction.first_forward_s = 0.0
+
+        if never:
+            self._say(f"using exact DDP, because {never}")
+        elif event := self._choice.next_event(is_forced):
+            self._move(event, "averaged steps were no faster" if event is Event.NO_FASTER else "")
+        if self._choice.state is State.CHECKING:
+            self._kind = "switch"
+            self._wait_checked(reduction)
+        if self._passes == SETTLED_PASSES and not self._engine:
+            self._wait_settled(reduction, never)
+
+    def _wait_settled(self, reduction: Reduction, never: str) -> None:
+        """Explains a training that has not begun to average, and checks its replicas."""
+        if never:
+            self._move(Event.NEVER)
+        elif not self._has_explained:
+            self._say("using exact DDP, because averaging would save little so far")
         # If the ranks have resumed from their own replicas, exact DDP would keep their weights
         # different. A program that asks for exact DDP or has its own hook may want that.
-        own = "" if reduction.find_obstacle() else "".join(map(digest, reduction.parameters))
+        is_exempt = reduction.find_obstacle() or self.monitor.totals.averaged_steps
+        own = "" if is_exempt else "".join(map(digest, reduction.parameters))
         if len(set(self.cluster.wait_gathered("the replicas", own, str))) > 1:
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
-            optimizers.wait_equalized(self._parameters, self._stepped, self._warm_up)
+            self._optimizers.wait_equalized(self._parameters)
 
-    def _wait_started(self, reason: str, is_final: bool) -> None:
+    def _wait_checked(self, reduction: Reduction) -> None:
         """Begins to average, unless the program is unsuitable on some rank."""
-        self._lockstep.wait_compared(0)  # the earlier statuses do not concern the new engine
-        candidates, has_scaler = optimizers.find_optimizers()
-        found = optimizers.optimizers_of(self._parameters, candidates | set(self._stepped))
+        self._wait_flushed()
+        is_forced = reduction.mode == "averaging"
+        found, check = self._optimizers.check(is_forced)
         # A wrapper without an optimizer, such as a teacher, stays as it is.
-        trained = [
-            each for each in self._reductions if optimizers.optimizers_of(each.parameters, found)
-        ]
-        if not trained:  # the missing optimizers are then reported as a mismatch
-            trained = self._reductions
-        parameters = [parameter for each in trained for parameter in each.parameters]
-        obstacle = max(reduction.find_obstacle() for reduction in trained)
-        if optimizers.find_mismatch(parameters, found):  # some may be left from earlier trainings
-            found = optimizers.optimizers_of(parameters, self._stepped)
-        mismatch = optimizers.find_mismatch(parameters, found)
-        obstacle = obstacle or find_unsupported(trained, found) or self._collectives.find(found)
-        named = optimizers.name_families(found)
-        _, family_error = named
-        if reason != _FORCED and not family_error:
-            obstacle = obstacle or optimizers.find_unknown(found)
-        # Only an exact step shows whether a class of the program communicates.
-        unseen = [each for each in found if each not in self._stepped]
-        must_wait = not is_final and not all(map(has_known_step, unseen))
+        trained = [each for each in self._reductions if optimizers.select(each.parameters, found)]
+        if trained:
+            obstacle = max(each.find_obstacle() for each in trained)
+            obstacle = obstacle or find_unsupported(trained, found)
+            check = check._replace(obstacle=obstacle or check.obstacle)
+        check = optimizers.agree(self.cluster.wait_gathered("the program", check, type(check)))
+        must_wait = check.must_wait and self._passes < SETTLED_PASSES
+        if check.obstacle or must_wait:
+            self._move(Event.OBSTACLE, "" if must_wait else check.obstacle)
+            return
 
-        own = (obstacle, mismatch, has_scaler, must_wait, named)
-        schema = tuple[str, str, bool, bool, tuple[str, str]]
-        *columns, all_named = zip(
-            *self.cluster.wait_gathered("the program", own, schema), strict=True
-        )
-        # The maximum is empty or False only if it is so on all ranks.
-        obstacle, mismatch, self.has_scaler, must_wait = map(max, columns)
-        if not mismatch:
-            optimizers.check_families(all_named)
-        if obstacle or (mismatch and is_final):
-            self._use_exact(obstacle or mismatch)
-        # Otherwise the next steps may show which optimizers are in use.
-        elif not mismatch and not must_wait:
-            self._say(f"averaging in the background, because {reason}")
-            self._wait_averaging(trained, found)
+        reason = f"DDP waits about {format_duration(self._choice.wait_s)} in each backward pass"
+        if is_forced:
+            reason = 'the mode is "averaging"'
+        if self._passes > SETTLED_PASSES:  # the link may have changed
+            self.cluster.cost = Handshake(reduction.wrapper).wait_cost()
+        for each in trained:
+            each.node_group = self.cluster.node_group
+        self.has_scaler = check.has_scaler
+        self._optimizers.begin_averaging(found)
+        self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say)
+        self.gradients = GradientComparison(self._engine.averaged, self.cluster.leaders)
+        self._move(Event.SUITABLE)
+        self._has_explained = True
+        self._say(f"averaging in the background, because {reason}. {self._engine.rule}".strip())
 
-    def _wait_averaging(self, trained: list[Reduction], found: list[Optimizer]) -> None:
-        for reduction in trained:
-            reduction.node_group = self.cluster.node_group
-        self._engine = Engine(self.cluster, trained, found)
-        self._optimizers = found
-        self._measurement = None
-        self._has_new_optimizer = False
-        self._stepped.clear()
-
-    def _use_exact(self, reason: str) -> None:
-        if self._engine:
-            self._say(f"continuing as exact DDP {_EQUALIZED}, because {reason}")
-        else:
-            self._say(f"using exact DDP, because {reason}")
-        self._stop_engine()
-        self._measurement = None
-        # After averaging, the ranks may still decide differently, based on values from that time.
-        self.watches_passes = self._summary.averaged_steps > 0
-
-    def wait_equalized(self, reduction: Reduction) -> bool:
-        """Makes the replicas equal and returns True, unless averaging may resume. Collective."""
-        if self._measurement:
-            return False
-        candidates = [*self._optimizers, *self._stepped]
-        optimizers.wait_equalized(reduction.parameters, candidates, self._warm_up)
-        return True
+    def wait_equalized(self, reduction: Reduction) -> None:
+        """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""
+        self._kind = "switch"
+        self._optimizers.wait_equalized(reduction.parameters)
 
     def _stop_engine(self) -> None:
         engine, self._engine = self._engine, None
+        self.monitor.engine = None
+        self._optimizers.is_averaging = False
         if engine:
+            self._kind = "switch"
+            self.monitor.totals.sent_bytes += engine.sent_bytes
             engine.close()
         for reduction in self._reductions:
             reduction.node_group = None
 
-    def _say(self, message: str) -> None:
-        if self.cluster.is_first_on_machine and message != self._said:
-            self._said = message
-            report(message)
+    def wait_closed(self, failure: str) -> None:
+        """Ends the run, and prints its summary. `failure` says why the program has ended early.
 
-    def wait_closed(self) -> None:
-        """Ends the run, and prints its summary. Raises PeerError."""
-        for hook in self._step_hooks:
-            hook.remove()
-        self.watches_passes = False
+        Raises PeerError.
+        """
+        self._optimizers.close()
         try:
-            self.wait_reached("end", END_WAIT_S)
+            self.wait_reached(Status("end", failure), END_WAIT_S)
         finally:
+            self._choice.move(Event.NEVER)
             self._lockstep.close()
-        if self._summary.steps:
-            self._say(self._summary.describe(self.cluster.nodes))
+            if self.monitor.totals.steps:
+                self._say(self.monitor.describe_run(self._choice.wait_s))
+            if self._recorder:
+                failure = self._lockstep.failure or failure
+                status = "interrupted" if "Ctrl-C" in failure else "failed"
+                self._recorder.write_result(status if failure else "finished", failure)

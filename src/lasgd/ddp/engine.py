@@ -5,9 +5,10 @@ Unlike a run of `attach`, the group of ranks is fixed, and there is no training 
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -17,8 +18,6 @@ from torch.optim import Optimizer
 from lasgd.algorithms import registry
 from lasgd.api.planning import wait_plan
 from lasgd.common.errors import ConfigurationError
-from lasgd.common.torch_distributed import count_default_collectives
-from lasgd.communication.network.sockets import parse_address
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.communication.transport.peers import Peers
@@ -26,52 +25,67 @@ from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.core.update_rule.families import VARIABLE
+from lasgd.ddp.link_share import LinkShare
+from lasgd.ddp.lockstep import Status
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
-from lasgd.ddp.unlike_data import GradientComparison, GradientSampler
+from lasgd.ddp.unaveraged import ChangeWatch
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.nodes.role_selection import wait_node_role
-from lasgd.runtime.optimizer.step_hooks import OptimizerHooks, check_optimizers
+from lasgd.runtime.optimizer.step_hooks import (
+    OptimizerHooks,
+    check_optimizers,
+    optimizer_parameters,
+)
 from lasgd.runtime.run_plan import RunArguments, RunPlan
 from lasgd.runtime.workers import RankWorkers
 from lasgd.storage.run_files import RunFiles
-from lasgd.system.tcp import limit_sending_rate
 
-MAX_PASSES_PER_STEP = 256
-"""With more passes per optimizer step, the program probably updates its weights by hand."""
 IDLE_S = 10.0
 IDLE_STEPS = 4
 """Rounds pause when there was no step for IDLE_S, and for the duration of this many steps."""
-
-MAX_DELAY = 0.04
-MIN_SHARE = 0.2
-MAX_SHARE = 0.85
-COLLECTIVE_BYTES = 500
-"""The bytes that a small collective sends per other rank, including the headers of its packets."""
 
 
 class Engine:
     """Averages the models of `reductions` in the background, at the steps of `optimizers`.
 
     `optimizer.step` never raises a failure of the averaging, because all ranks must react at the
-    same pass. `check_pass` reports it instead.
+    same pass. `add_pass` reports it instead.
     """
 
     def __init__(
-        self, cluster: Cluster, reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]
+        self,
+        cluster: Cluster,
+        reductions: Sequence[Reduction],
+        optimizers: Sequence[Optimizer],
+        say: Callable[[str], None],
     ):
         """Connects, and gives all ranks the weights of rank 0. Collective."""
-        model = _combine(reductions)
+        self.rule = ""
+        """What is done to the optimizers at the start, as a sentence. Only rank 0 knows it."""
+        self._say = say
+        model = _combine(reductions, optimizers)
         slots = FlatLayout(model).slots
         cluster.wait_broadcast([slot.tensor() for slot in slots], "the weights")
         peers = cluster.wait_new_peers()
         plan = _wait_plan(cluster, peers, model, optimizers)
-        self._link_share = LinkShare(cluster, peers)
+        plan = replace(plan, warn=report, inform=self._describe_rule)
+        self.link_share = LinkShare(cluster, peers)
+        self._is_link_faster = False
 
-        self.sampler = GradientSampler([each for each in model.parameters() if each.requires_grad])
-        self.comparison = GradientComparison(cluster.leaders)
+        stepped = set(optimizer_parameters(optimizers))
+        synchronized = [parameter for each in reductions for parameter in each.parameters]
+        self.averaged = [parameter for parameter in synchronized if parameter in stepped]
+        self._buffers = [
+            (each, *item) for each in reductions for item in each.find_buffers().items()
+        ]
+        self._buffer_watch = ChangeWatch(
+            lambda: [getattr(*place) for _, _, place in self._buffers], cluster.leaders
+        )
+
         batch_sizes = dict.fromkeys(cluster.leaders, plan.batch_size)
         self._workers = workers = RankWorkers(plan, batch_sizes, lambda: self._hooks.is_in_use)
         self._hooks = OptimizerHooks(
@@ -83,20 +97,51 @@ class Engine:
             expects_backward=lambda: any(each.expects_pass for each in reductions),
         )
         self._context = workers.context
-        self._passes_since_step = 0
+        # Lockstep reports a silent rank, and a program may pause for any time.
+        self._context.peer_stats.stall_detector.mute()
         self._stepped = threading.Condition()
         self._stepped_s = time.perf_counter()
         self._context.interval_callbacks.append(self._wait_while_idle)
         workers.sync.wait_synchronized()
 
-    def check_pass(self) -> str:
-        """Counts a pass. Returns why the replicas are no longer being averaged, or ""."""
-        self._passes_since_step += 1
-        if self._passes_since_step > MAX_PASSES_PER_STEP:
-            return f"no optimizer has stepped in {MAX_PASSES_PER_STEP} backward passes"
+    def add_pass(self, status: Status) -> Status:
+        """Returns the `status` of a pass with what the engine has noticed."""
+        problem = status.problem
         if self._context.lifecycle.failure or self._context.run_state.end:
-            return f"averaging has stopped ({self._context.lifecycle.failure or 'on request'})"
-        return ""
+            problem = f"averaging has stopped ({self._context.lifecycle.failure or 'on request'})"
+        is_faster, self._is_link_faster = self._is_link_faster, False
+        buffers = self._buffer_watch.add_pass() if self._buffers else []
+        return status._replace(problem=problem, is_link_faster=is_faster, buffers=buffers)
+
+    def share_buffers(self, statuses: Mapping[int, Status]) -> None:
+        """Makes the wrappers broadcast the buffers in which the `statuses` differ."""
+        for index in sorted(self._buffer_watch.find_different(statuses)):
+            reduction, name, place = self._buffers[index]
+            if not reduction.different_buffers:
+                self._say(
+                    f"buffers such as {name!r} differ between the ranks, so each forward pass "
+                    "waits for their values from rank 0, as under DDP"
+                )
+            reduction.different_buffers[name] = place
+
+    @property
+    def sent_bytes(self) -> int:
+        """The payload that this rank has sent in rounds."""
+        return self._context.group.bytes_sent
+
+    def describe_rounds(self) -> tuple[str, float, float, float]:
+        """Returns the wire format, its bits per element, the staleness and the distance."""
+        controller = self._context.run_state.round_format.controller
+        bits = 32 * controller.size_ratio(controller.codec)
+        distance = math.hypot(*self._context.replica.recovery.drifts.copy().values())
+        return controller.wire, bits, self._context.counters.staleness.recent_steps, distance
+
+    def _describe_rule(self, description: str) -> None:
+        if self.rule:
+            self._say(description)
+        else:
+            sentence = description[0].upper() + description[1:]
+            self.rule = f"{sentence}. {VARIABLE}=unchanged leaves the optimizer as it is"
 
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
@@ -116,10 +161,8 @@ class Engine:
 
     def _after_step(self, skipped: int) -> None:
         self._workers.after_step(skipped)
-        self.sampler.add()
-        if self._context.counters.local_steps.bit_count() == 1:  # after 1, 2, 4, ... steps
-            self._link_share.update()
-        self._passes_since_step = 0
+        steps = self._context.counters.local_steps
+        self._is_link_faster |= self.link_share.add_step(steps, self.sent_bytes)
         self._resume_rounds(time.perf_counter())
 
     def _resume_rounds(self, now_s: float) -> None:
@@ -135,16 +178,19 @@ class Engine:
                 self._stepped.wait_for(lambda: end_s - self._stepped_s < idle_s)
 
 
-def _combine(reductions: Sequence[Reduction]) -> nn.Module:
-    """Returns one module that contains the models of all the wrappers."""
+def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> nn.Module:
+    """Returns one module with the wrappers' models, and with all parameters of the optimizers.
+
+    Only the parameters that DDP synchronizes and an optimizer steps are averaged. Buffers are not:
+    running statistics must fit the replica that a rank saves, and unaveraged.py watches the others.
+    """
     model: Any = nn.ModuleList(reduction.module for reduction in reductions)
-    local = []
-    for index, reduction in enumerate(reductions):
-        for prefix, module in reduction.module.named_modules(prefix=str(index)):
-            # Running statistics must fit the replica that a rank evaluates and saves.
-            if hasattr(module, "track_running_stats") or not reduction.shares_buffers:
-                local += [name for name, _ in module.named_buffers(prefix, recurse=False)]
-    model._ddp_params_and_buffers_to_ignore = local
+    stepped = optimizer_parameters(optimizers)
+    known = set(model.parameters())
+    model._parameters.update({f"_{i}": each for i, each in enumerate(stepped) if each not in known})
+    averaged = {parameter for each in reductions for parameter in each.parameters} & set(stepped)
+    named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers("", True, False)]
+    model._ddp_params_and_buffers_to_ignore = [name for name, each in named if each not in averaged]
     return model
 
 
@@ -152,7 +198,7 @@ def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optim
     """Returns why an engine would refuse these arguments, or ""."""
     try:
         check_optimizers(optimizers)
-        FlatLayout(_combine(reductions))
+        FlatLayout(_combine(reductions, optimizers))
     except ConfigurationError as error:
         return str(error)
     return ""
@@ -185,35 +231,4 @@ def _wait_plan(
     )
     plan = wait_plan(arguments, role, group, RunFiles(()))
     node_sizes = {node[0]: len(node) for node in cluster.nodes}
-    return replace(plan, warn=report, inform=report, node_sizes=node_sizes)
-
-
-class LinkShare:
-    """Limits the rate of the rounds, so that the program's own collectives do not wait behind them.
-
-    Let those collectives take the fraction p of the time on an idle link. If the rounds use the
-    fraction s of the bandwidth, the collectives take about p / (1 - s). They are therefore delayed
-    by MAX_DELAY of the total time at s = MAX_DELAY / (MAX_DELAY + p).
-    """
-
-    def __init__(self, cluster: Cluster, peers: Peers):
-        self._cluster = cluster
-        self._peers = peers
-        self._begin_s = time.perf_counter()
-        self._earlier = count_default_collectives()
-
-    def update(self) -> None:
-        """Adapts the limit to the program's collectives so far. It takes a few milliseconds."""
-        if self._cluster.is_fast:
-            return
-        # In lasgd's backend, only the leaders use the network.
-        ranks = len(self._cluster.nodes) if self._cluster.relay else self._peers.world_size
-        # A ring all-reduce sends every byte almost twice.
-        bytes_per_s = self._cluster.cost.bytes_per_s * 2 * (1 - 1 / ranks)
-        n_bytes = (count_default_collectives() - self._earlier) * COLLECTIVE_BYTES * (ranks - 1)
-        program_share = max(0, n_bytes) / bytes_per_s / (time.perf_counter() - self._begin_s)
-        share = min(MAX_SHARE, max(MIN_SHARE, MAX_DELAY / (MAX_DELAY + program_share)))
-        addresses = [parse_address(contact.address) for contact in self._peers.contacts]
-        limit = share * bytes_per_s / (len(self._cluster.nodes) - 1)
-        limit_sending_rate(addresses, limit)
-        self._peers.messenger.max_relayed_bytes_per_s = limit
+    return replace(plan, node_sizes=node_sizes)

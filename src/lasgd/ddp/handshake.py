@@ -39,7 +39,7 @@ class Handshake:
 
     def __init__(self, wrapper: Any):
         self._group = wrapper.process_group
-        supports_cpu = dist.get_backend(self._group) in ("gloo", "lasgd")
+        supports_cpu = dist.distributed_c10d.get_backend(self._group) in ("gloo", "lasgd")
         self._device = "cpu" if supports_cpu else wrapper.device
 
     def wait_compared(self, mode: str, tensors: Sequence[Tensor]) -> None:

@@ -10,24 +10,30 @@ from __future__ import annotations
 import math
 import os
 import threading
+import time
 from collections import deque
-from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
+
+import torch.distributed as dist
+from msgspec import Meta
 
 from lasgd.common.errors import PeerError
 from lasgd.common.protocol import Count, decode, encode
-from lasgd.common.torch_distributed import count_default_collectives
+from lasgd.common.torch_distributed import count_default_collectives, group_timeout_s
 from lasgd.communication.network.messenger import KEEPALIVE_S
 from lasgd.communication.transport.peers import Peers
 from lasgd.ddp.notices import report
+from lasgd.ddp.timing import PassTimes
 
+LEAD = 6
+"""The number of passes by which a rank may be ahead of the slowest one."""
 TICK_S = 0.25
 CONFIRM_S = 5.0
 """How long a rank must appear blocked or frozen before the run fails. The delay is needed because
 the observing process may have been suspended itself."""
-EXIT_S = 4 * KEEPALIVE_S
-"""A connection that closes within this time of its last packet belongs to a process that has
-exited. The connection of a frozen process closes much later."""
+SILENT_S = 10.0
+"""A rank that has not responded for this long is reported."""
 GRACE_S = 20.0
 """The time in which the training thread must raise a failure, before the process is ended."""
 
@@ -38,22 +44,57 @@ REMEDY = (
 _ACTIONS = {"pass": "continues to train", "wrapper": "creates a new wrapper", "end": "has ended"}
 
 
+Signs = tuple[int, Annotated[str, Meta(pattern="^[0-9a-f]{128}$")]]
+"""The index of a parameter, or -1, and the packed signs of a sample of its gradient."""
+Checksums = Sequence[tuple[int, int]]
+"""The index and the checksum of each tensor that has changed."""
+T = TypeVar("T")
+
+
+class Resumed(NamedTuple):
+    """The state in which an optimizer begins its first step."""
+
+    steps: float
+    has_state: bool
+    lr: float
+
+
 class Status(NamedTuple):
     """The message that a rank sends to the other ranks at one point of the program."""
 
     event: Literal["pass", "wrapper", "end", "failure"]
     problem: str = ""
-    """Why averaging cannot continue, or the message of a failure."""
-    lr: float = 0.0
-    """The sum of the learning rates of the averaged optimizers."""
+    """Why averaging cannot continue, or why the program has ended, or the message of a failure."""
+    rates: Sequence[float] = ()
+    """The sum of the learning rates of each averaged optimizer."""
     steps: Count = 0
     """The total steps of the averaged optimizers since averaging began."""
-    signs: Sequence[Literal[-1, 0, 1]] = ()
-    """The gradient signs from `GradientSampler.pop`, if it has new ones."""
+    has_changed: bool = False
+    """Whether a new optimizer has stepped, or one with new parameters."""
+    resumed: Resumed | None = None
+    times: Sequence[PassTimes] = ()
+    signs: Sequence[Signs] = ()
+    buffers: Sequence[Checksums] = ()
+    is_link_faster: bool = False
     collectives: int = 0
     """The number of collectives on the default process group since the previous status."""
-    is_last: bool = False
-    """Whether all other nodes had reached this point before the sender."""
+
+
+class Collator(Generic[T]):
+    """Lines up the values that all leaders send in the same order, but in different statuses.
+
+    A GPU's results reach the host after a varying number of passes.
+    """
+
+    def __init__(self, leaders: Sequence[int]):
+        self._queues = {rank: deque[T]() for rank in leaders}
+
+    def add(self, values: Mapping[int, Sequence[T]]) -> Iterator[list[T]]:
+        """Adds each leader's new values, and yields the rows that are now complete."""
+        for rank, own in values.items():
+            self._queues[rank].extend(own)
+        while all(self._queues.values()):
+            yield [queue.popleft() for queue in self._queues.values()]
 
 
 class Lockstep:
@@ -62,6 +103,8 @@ class Lockstep:
     def __init__(self, peers: Peers, leaders: Sequence[int], timeout_s: float):
         self._peers = peers
         self._timeout_s = timeout_s
+        self._wait_timeout_s = group_timeout_s(dist.group.WORLD)
+        self._is_speaker = peers.rank in leaders
         self._ranks = {contact.name: rank for rank, contact in enumerate(peers.contacts)}
         peers.messenger.max_keepalive_s = KEEPALIVE_S
         self._closed = threading.Event()
@@ -70,9 +113,9 @@ class Lockstep:
         self._pending = 0  # the number of this rank's statuses that have not been compared
         self._passes = 0  # the number of passes that have been compared
         self._collectives = count_default_collectives()
-        self._exited: set[int] = set()
+        self._silent: set[int] = set()
         self._ended: set[int] = set()
-        self._failure = ""
+        self.failure = ""
         self._has_raised = False
         self._thread = threading.Thread(target=self._watch, name="lasgd-watchdog", daemon=True)
         self._thread.start()
@@ -82,46 +125,47 @@ class Lockstep:
         with self._changed:
             earlier, self._collectives = self._collectives, count_default_collectives()
             if self._peers.rank in self._queues:
-                is_last = len(self._leading()) == len(self._queues) - 1
-                status = status._replace(collectives=self._collectives - earlier, is_last=is_last)
+                status = status._replace(collectives=self._collectives - earlier)
                 self._queues[self._peers.rank].append(status)
             if self._peers.rank in self._queues or status.event == "end":
                 self._publish(status)
             self._pending += 1
 
-    def wait_compared(self, lead: int, timeout_s: float | None = None) -> dict[int, Status]:
+    def wait_compared(self, lead: int, timeout_s: float | None = None) -> list[dict[int, Status]]:
         """Waits until this rank is ahead by at most `lead` statuses. Raises PeerError.
 
-        Returns the leaders' statuses at the latest point that this call has compared, if any. With
-        a `timeout_s`, it also returns when a rank has exited or takes that long for one status.
+        Returns the leaders' statuses at each point that this call has compared. With a `timeout_s`,
+        it also returns when a rank has exited or takes that long for one status.
         """
-        statuses = {}
+        compared = []
         with self._changed:
-            while self._pending > lead and not self._failure:
+            while self._pending > lead and not self.failure:
                 self._changed.wait_for(
-                    lambda: all(self._queues.values()) or self._failure or self._lost(), timeout_s
+                    lambda: all(self._queues.values()) or self.failure or self._lost(),
+                    timeout_s or self._wait_timeout_s,
                 )
                 if all(self._queues.values()):
                     statuses = {rank: queue.popleft() for rank, queue in self._queues.items()}
+                    compared.append(statuses)
                     self._pending -= 1
                     self._fail(find_disagreement(statuses, self._passes))
                     self._passes += statuses[0].event == "pass"
                 elif timeout_s is None:
-                    self._fail(self._lost())
+                    self._fail(self._lost() or self._late())
                 else:
                     break
             # At the end, a failure that the program has seen already is not repeated.
-            if self._failure and not (self._has_raised and timeout_s):
+            if self.failure and not (self._has_raised and timeout_s):
                 self._has_raised = True
-                raise PeerError(self._failure)
-        return statuses
+                raise PeerError(self.failure)
+        return compared
 
     def close(self) -> None:
         """Disconnects, and reports any lost rank, which may be why the program has failed."""
         self._closed.set()
         self._peers.leave()
-        self._thread.join(EXIT_S)
-        if not self._failure and (problem := self._lost()):
+        self._thread.join(CONFIRM_S)
+        if not self.failure and (problem := self._lost()):
             report(problem)
 
     def _publish(self, status: Status) -> None:
@@ -130,8 +174,8 @@ class Lockstep:
 
     def _fail(self, problem: str) -> None:
         """Ends the run on all ranks, if there is a `problem` and it is the first."""
-        if problem and not self._failure:
-            self._failure = problem
+        if problem and not self.failure:
+            self.failure = problem
             self._publish(Status("failure", problem))
             self._peers.abort()
 
@@ -141,30 +185,43 @@ class Lockstep:
         return {rank: queue[index] for rank, queue in self._queues.items() if len(queue) > index}
 
     def _lost(self) -> str:
-        for rank, queue in self._queues.items():
-            if self._pending and not queue and rank in self._exited:
+        for rank, link in self._peers.links().items():
+            if self._pending and link.has_exited and self._queues.get(rank) == deque():
                 return (
                     f"rank {rank} was killed or has crashed. As under DDP, the run needs all "
                     "ranks. See the log of that rank, and resume from the program's checkpoint"
                 )
         return ""
 
+    def _late(self) -> str:
+        rank = next(rank for rank, queue in self._queues.items() if not queue)
+        return (
+            f"rank {rank} has not reached its next backward pass within the process group's "
+            f"timeout of {self._wait_timeout_s:g} s. See the log of that rank"
+        )
+
     # The watchdog thread
 
     def _watch(self) -> None:
-        suspicious_s = 0.0
-        while not self._closed.is_set() and not self._failure:
+        suspicious_s = awake_s = 0.0
+        while not self._closed.is_set() and not self.failure:
+            begin_s = time.perf_counter()
             message = self._peers.messenger.wait_receive("s", "", TICK_S)
+            if time.perf_counter() - begin_s > CONFIRM_S:
+                # This process was suspended itself, and has not heard the other ranks again yet.
+                awake_s = time.perf_counter() + CONFIRM_S
             with self._changed:
+                problem = ""
                 if message is not None:
                     self._receive(self._ranks[message.source], bytes(message))
-                problem = self._find_frozen() or self._find_blocked()
+                if (self._silent or not message) and time.perf_counter() > awake_s:
+                    problem = self._find_frozen() or self._find_blocked()
                 suspicious_s = suspicious_s + TICK_S if problem and not message else 0.0
                 if suspicious_s > CONFIRM_S:
                     self._fail(problem)
                 self._changed.notify_all()
         if not self._closed.wait(GRACE_S) and not self._has_raised:
-            report(self._failure)
+            report(self.failure)
             os._exit(1)  # nothing else interrupts a collective of the program
 
     def _receive(self, rank: int, payload: bytes) -> None:
@@ -181,17 +238,28 @@ class Lockstep:
 
     def _find_frozen(self) -> str:
         for rank, link in self._peers.links().items():
-            if not link.is_closed:
-                self._exited.discard(rank)
-            elif link.silent_s < EXIT_S:
-                self._exited.add(rank)
-            if link.silent_s > self._timeout_s and rank not in self._exited | self._ended:
+            if link.has_exited or rank in self._ended:
+                continue
+            if link.silent_s > self._timeout_s:
                 return (
                     f"rank {rank} has not responded for {self._timeout_s:g} s, so it is frozen or "
                     "cut off. Check its machine and resume from the program's checkpoint, or "
-                    "raise LASGD_DDP_TIMEOUT_S"
+                    "raise the timeout"
                 )
+            if link.silent_s > SILENT_S and rank not in self._silent:
+                self._silent.add(rank)
+                self._report(
+                    f"rank {rank} has not responded for {SILENT_S:g} s. It may be busy in one long "
+                    f"call, frozen or cut off. The run ends if that lasts {self._timeout_s:g} s"
+                )
+            elif link.silent_s < KEEPALIVE_S and rank in self._silent:
+                self._silent.remove(rank)
+                self._report(f"rank {rank} responds again")
         return ""
+
+    def _report(self, message: str) -> None:
+        if self._is_speaker:
+            report(message)
 
     def _find_blocked(self) -> str:
         own = count_default_collectives() - self._collectives
@@ -210,15 +278,32 @@ def find_disagreement(statuses: dict[int, Status], passes: int) -> str:
     first = statuses[0]
     for rank, status in statuses.items():
         if status.event != first.event:
+            for each in (first, status):
+                if each.event == "end" and each.problem:
+                    return each.problem
             return (
                 f"after {passes} backward passes, rank 0 {_ACTIONS[first.event]}, but rank {rank} "
-                f"{_ACTIONS[status.event]}. If neither has failed, they have decided differently. "
-                f"{REMEDY}"
+                f"{_ACTIONS[status.event]}. If neither has failed or was interrupted, they have "
+                f"decided differently. {REMEDY}"
             )
-        # Machines may round a schedule differently.
-        if not math.isclose(status.lr, first.lr, rel_tol=1e-6, abs_tol=1e-15):
+        if first.resumed and status.resumed and _differ(first.resumed, status.resumed):
             return (
-                f"after {passes} backward passes, the learning rates add up to {first.lr:g} on "
-                f"rank 0, but to {status.lr:g} on rank {rank}. {REMEDY}"
+                f"the ranks have resumed from different checkpoints: rank 0 begins "
+                f"{_describe(first.resumed)}, but rank {rank} {_describe(status.resumed)}. Copy "
+                "the checkpoint of rank 0 to all machines, or use a shared folder"
             )
     return ""
+
+
+def _differ(first: Resumed, other: Resumed) -> bool:
+    # Checkpoints of the same moment may differ by skipped steps, and then in their rates too.
+    if first.steps or other.steps:
+        return abs(first.steps - other.steps) > LEAD or first.has_state != other.has_state
+    return first.has_state != other.has_state or not math.isclose(first.lr, other.lr, rel_tol=1e-6)
+
+
+def _describe(resumed: Resumed) -> str:
+    state = "with optimizer state" if resumed.has_state else "without optimizer state"
+    if resumed.steps:
+        state = f"after {resumed.steps:,.0f} steps"
+    return f"{state} at a learning rate of {resumed.lr:g}"

@@ -5,13 +5,14 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.common.errors import PeerError
-from lasgd.common.torch_distributed import gloo_build
+from lasgd.common.torch_distributed import gloo_build, group_timeout_s
 from lasgd.communication.backend.rank_environment import Launch
 from lasgd.communication.network import interfaces
 from lasgd.communication.network.messenger import Contact, Messenger
@@ -25,6 +26,8 @@ from lasgd.ddp.handshake import Handshake
 from lasgd.runtime.membership.broadcast import wait_broadcast
 
 CONNECT_TIMEOUT_S = 10.0
+LAUNCHED_TIMEOUT_S = 60.0
+"""Under `lasgd run`, the ranks are known to reach each other, so they wait longer."""
 FAST_BYTES_PER_S = 250e6
 """Above this bandwidth, hashing and encrypting tensors would take longer than sending them."""
 
@@ -42,11 +45,10 @@ class Cluster:
         launch = Launch.from_environment()
         self.relay = launch.relay if launch else ""
         """The relay's address if all traffic between machines uses lasgd's connections, else ""."""
-        self.is_fast = self.cost.bytes_per_s > FAST_BYTES_PER_S and not self.relay
         proposed = handshake.wait_gathered(os.urandom(16).hex(), str)
         self._secret = Secret.from_environment() or Secret(proposed[0])
         self._address = launch.address if launch else _wait_address(handshake)
-        self._timeout_s = launch.timeout_s if launch else CONNECT_TIMEOUT_S
+        self._timeout_s = LAUNCHED_TIMEOUT_S if launch else CONNECT_TIMEOUT_S
 
         messenger = self._create_messenger()
         contacts = handshake.wait_gathered(messenger.contact, Contact)
@@ -66,10 +68,18 @@ class Cluster:
             self.nodes = [[rank] for rank in range(len(contacts))]
         self.leaders = [node[0] for node in self.nodes]
 
+    @property
+    def is_fast(self) -> bool:
+        """Whether tensors should be sent as they are, and at any rate."""
+        return self.cost.bytes_per_s > FAST_BYTES_PER_S and not self.relay
+
     def _create_messenger(self) -> Messenger:
         if self.relay:
-            return create_messenger(self.relay, self._secret, self._address)
-        return Messenger(self._secret, self._address, gloo_build=gloo_build())
+            messenger = create_messenger(self.relay, self._secret, self._address)
+        else:
+            messenger = Messenger(self._secret, self._address, gloo_build=gloo_build())
+        messenger.forgets_peers = False
+        return messenger
 
     def _wait_connected(self) -> bool:
         try:
@@ -81,7 +91,8 @@ class Cluster:
     @functools.cached_property
     def node_group(self) -> Any:
         """The process group of this node, on the program's backend. Its first use is collective."""
-        own, _ = dist.new_subgroups_by_enumeration(self.nodes)
+        timeout = timedelta(seconds=group_timeout_s(dist.group.WORLD))
+        own, _ = dist.new_subgroups_by_enumeration(self.nodes, timeout)
         return own
 
     def wait_gathered(self, name: str, value: Any, schema: Any) -> list[Any]:

@@ -24,7 +24,11 @@ def report(message: str, prefix: str = "lasgd:") -> None:
 def format_duration(seconds: float) -> str:
     """Formats a duration in a unit that suits it.
 
-    >>> format_duration(0.0421), format_duration(12.34)
-    ('42.1 ms', '12.3 s')
+    >>> format_duration(0.0421), format_duration(12.34), format_duration(960), format_duration(7e3)
+    ('42.1 ms', '12.3 s', '16.0 min', '1.9 h')
     """
+    if seconds >= 100 * 60:
+        return f"{seconds / 3600:.1f} h"
+    if seconds >= 100:
+        return f"{seconds / 60:.1f} min"
     return f"{1000 * seconds:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"

@@ -1,4 +1,4 @@
-"""Finds and checks the optimizers of a DDP program, and resets them when averaging ends.
+"""Finds, watches and checks the optimizers of a DDP program, and resets them when averaging ends.
 
 A DDP wrapper is never given the optimizers, so they are searched among all objects of the process.
 """
@@ -6,19 +6,29 @@ A DDP wrapper is never given the optimizers, so they are searched among all obje
 from __future__ import annotations
 
 import io
+import math
 import weakref
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Any
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from lasgd.common.errors import ConfigurationError
 from lasgd.common.torch_distributed import count_collectives, count_default_collectives
 from lasgd.core.update_rule import families
-from lasgd.runtime.optimizer.override import has_torch_step
+from lasgd.ddp.lockstep import LEAD, Resumed, Status
+from lasgd.ddp.unaveraged import ChangeWatch
+from lasgd.runtime.optimizer.override import has_known_step, has_torch_step
 from lasgd.runtime.optimizer.step_hooks import (
     clear_state,
     find_instances,
@@ -27,57 +37,240 @@ from lasgd.runtime.optimizer.step_hooks import (
 )
 
 WARM_UP_STEPS = 10
+MAX_PASSES_PER_STEP = 256
+"""With more passes per optimizer step, the program probably updates its weights by hand."""
+
+NO_OPTIMIZER = "no torch.optim.Optimizer updates the model's parameters"
+BY_HAND = "some parameters keep changing, although no torch.optim.Optimizer updates them"
 
 
-class WarmUp:
-    """Warms up the learning rate of an optimizer whose state has been cleared during training.
+class Check(NamedTuple):
+    """What one rank has found out about its optimizers."""
+
+    obstacle: str
+    must_wait: bool
+    """Whether only further exact steps can show if the optimizers are suitable."""
+    has_scaler: bool
+    parameters: int
+    """A checksum of the positions of the parameters that the optimizers update."""
+    families: str
+    family_error: str
+
+
+class OptimizerWatch:
+    """Observes the steps of all optimizers that update the wrappers, through global hooks."""
+
+    def __init__(self, parameters: Callable[[], list[Tensor]], on_step: Callable[[int], None]):
+        """`on_step` receives the number of steps that the optimizer has taken."""
+        self.passes = 0
+        self.averaged: list[Optimizer] = []
+        """The optimizers that are or were averaged."""
+        self.is_averaging = False
+        self._parameters = parameters
+        self._on_step = on_step
+        self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
+        self._rates = StepRates()
+        self._collectives = CollectiveWatch(lambda: self.is_averaging)
+        self._steps = 0  # of the averaged optimizers
+        self._stepped_pass = 0
+        self._has_changed = False
+        self._resumed: Resumed | None = None
+        self._unstepped: list[Tensor] = []
+        self._watch = ChangeWatch(lambda: self._unstepped, ())
+        self._changes = deque[set[int]](maxlen=3)
+        self._updated_by_hand: set[Tensor] = set()
+        # These global hooks enclose an engine's hooks, which change the learning rate too.
+        uncompiled: Any = torch.compiler.disable
+        self._hooks = (
+            register_optimizer_step_pre_hook(uncompiled(self._before_step)),
+            register_optimizer_step_post_hook(uncompiled(self._after_step)),
+        )
+
+    def close(self) -> None:
+        """Removes the hooks."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def forget_wrappers(self) -> None:
+        """Forgets which optimizers are in use, because the program has a new wrapper."""
+        for record in self._records.values():
+            record.size = -1
+            record.stepped_pass = -math.inf
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        record = self._records.setdefault(optimizer, _Record())
+        size = _count_parameters(optimizer)
+        if record.size != size:
+            record.size = size
+            record.is_wrapped = bool(select(self._parameters(), [optimizer]))
+            self._has_changed |= record.is_wrapped
+        if record.is_wrapped and self.passes and not self._stepped_pass:
+            steps = max((float(each.get("step", 0)) for each in _states(optimizer)), default=0.0)
+            self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
+        if record.is_wrapped:
+            self._stepped_pass = record.stepped_pass = self.passes
+        self._rates.before_step(optimizer)
+        return self._collectives.before_step(optimizer, args, kwargs)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._rates.after_step()
+        self._collectives.after_step(optimizer)
+        self._steps += optimizer in self.averaged
+        record = self._records.get(optimizer)
+        if record and record.is_wrapped:
+            record.steps += 1
+            self._on_step(record.steps)
+
+    def pop_status(self) -> Status:
+        """Returns the status of a pass, with what has happened since the previous one."""
+        problem = ""
+        if self.is_averaging:
+            self._watch_unstepped()
+            problem = self._find_problem(self.averaged)
+        rates = list(map(total_lr, self.averaged))
+        status = Status("pass", problem, rates, self._steps, self._has_changed, self._resumed)
+        self._has_changed = False
+        self._resumed = None
+        return status
+
+    def _watch_unstepped(self) -> None:
+        for changed in self._watch.add_pass():
+            # The first sample has all tensors, and a single change may be a load.
+            self._changes.append({index for index, _ in changed})
+            if len(self._changes) == self._changes.maxlen:
+                recurring = set.intersection(*self._changes)
+                self._updated_by_hand.update(self._unstepped[index] for index in recurring)
+
+    def _find_problem(self, optimizers: Sequence[Optimizer]) -> str:
+        if self.passes - self._stepped_pass > MAX_PASSES_PER_STEP:
+            return f"no optimizer has stepped in {MAX_PASSES_PER_STEP} backward passes"
+        if self._updated_by_hand and self._updated_by_hand - set(optimizer_parameters(optimizers)):
+            return BY_HAND
+        return self._collectives.find(optimizers)
+
+    def follow_rates(self, statuses: Mapping[int, Status]) -> bool:
+        """Makes all ranks use rank 0's rates once they differ. Returns whether that begins now."""
+        first = statuses[0].rates
+        # Machines may round a schedule differently.
+        are_equal = all(
+            math.isclose(own, expected, rel_tol=1e-6, abs_tol=1e-15)
+            for status in statuses.values()
+            for own, expected in zip(status.rates, first, strict=False)
+        )
+        begins = not are_equal and not self._rates.shared
+        if begins or self._rates.shared:
+            self._rates.shared.update(zip(self.averaged, first, strict=False))
+        return begins
+
+    def check(self, is_forced: bool) -> tuple[list[Optimizer], Check]:
+        """Returns the optimizers of the wrappers, and whether they can be averaged."""
+        parameters = self._parameters()
+        # The wrappers of trainers forward `param_groups` to the real optimizer.
+        instances = find_instances((Optimizer, torch.GradScaler))
+        found = select(parameters, [each for each in instances if "param_groups" in vars(each)])
+        # An optimizer may be left from an earlier training, which only further steps can show.
+        current = [each for each in found if self._is_recent(each) or not _overlaps(each, found)]
+        must_wait = bool(found and not current)
+        found = current
+        named, family_error = _name_families(found)
+        obstacle = self._find_problem(found)
+        if not found:
+            obstacle = NO_OPTIMIZER
+        elif any(_overlaps(each, found) for each in found):
+            obstacle = "several optimizers update the same parameters"
+        elif not is_forced and not family_error:
+            obstacle = obstacle or _find_unknown(found)
+        # Only an exact step shows whether a class of the program communicates.
+        must_wait |= not all(has_known_step(each) or each in self._records for each in found)
+        has_scaler = any(getattr(each, "_enabled", False) for each in instances)
+        stepped = set(optimizer_parameters(found))
+        checksum = zlib.crc32(bytes(each in stepped for each in parameters))
+        return found, Check(obstacle, must_wait, has_scaler, checksum, named, family_error)
+
+    def _is_recent(self, optimizer: Optimizer) -> bool:
+        return self._records.get(optimizer, _Record()).stepped_pass > self.passes - LEAD
+
+    def begin_averaging(self, optimizers: list[Optimizer]) -> None:
+        """Notes that these optimizers are averaged from now on."""
+        self.averaged = optimizers
+        self.is_averaging = True
+        self._steps = 0
+        self._has_changed = False
+        for optimizer in optimizers:
+            record = self._records.setdefault(optimizer, _Record())
+            record.size = _count_parameters(optimizer)
+            record.is_wrapped = True
+        stepped = set(optimizer_parameters(optimizers))
+        self._unstepped = [each for each in self._parameters() if each not in stepped]
+        self._watch = ChangeWatch(lambda: self._unstepped, ())
+        self._changes.clear()
+
+    def wait_equalized(self, parameters: Sequence[Tensor]) -> None:
+        """Gives `parameters` their mean over all ranks, and clears their optimizer state.
+
+        That state describes the gradients of one rank. With it, Adam's steps would be too short.
+        Collective.
+        """
+        wait_mean(parameters)
+        recent = filter(self._is_recent, self._records)
+        for optimizer in select(parameters, {*self.averaged, *recent}):
+            family = families.find_family(optimizer)
+            # The state of Prodigy or of a schedule-free optimizer is more than moments.
+            is_kept = family is not None and family.momentum == "none"
+            if not is_kept:
+                clear_state(optimizer)
+                self._rates.warm_up_steps[optimizer] = 0
+            if is_kept or (family is not None and not has_torch_step(optimizer)):
+                _wait_copied(optimizer, parameters[0].device)
+
+
+@dataclass
+class _Record:
+    size: int = -1  # the number of parameters
+    is_wrapped: bool = False
+    steps: int = 0
+    stepped_pass: float = -math.inf
+
+
+class StepRates:
+    """Changes learning rates only within `step`, so that schedulers and checkpoints are unaffected.
 
     Without its moments, Adam moves every weight by the full learning rate, which damages a trained
-    model. The rates are scaled only within `step`, so schedulers and checkpoints are unaffected.
+    model. So the rate is warmed up after the state has been cleared.
 
     Source: V. Lialin et al., "ReLoRA", arXiv 2307.05695 (2023), which restarts in the same way.
     """
 
     def __init__(self) -> None:
-        self.steps = weakref.WeakKeyDictionary[Optimizer, int]()
+        self.warm_up_steps = weakref.WeakKeyDictionary[Optimizer, int]()
         """The steps of each optimizer since its state was cleared. Setting 0 starts a warm-up."""
+        self.shared = weakref.WeakKeyDictionary[Optimizer, float]()
+        """The `total_lr` with which an optimizer steps in place of its own."""
         self._rates: list[tuple[dict[str, Any], Any]] = []
+        self._optimizer: weakref.ref[Optimizer] | None = None
 
-    def before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        """Lowers the learning rates, if the optimizer is warming up."""
-        if self.steps.get(optimizer, WARM_UP_STEPS) < WARM_UP_STEPS:
-            self.steps[optimizer] += 1
-            for group in optimizer.param_groups:
-                if group.get("lr") is not None:
-                    self._rates.append((group, group["lr"]))
-                    group["lr"] = group["lr"] * (self.steps[optimizer] / WARM_UP_STEPS)
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Replaces the learning rates, if the optimizer warms up or follows rank 0."""
+        if self._optimizer and self._optimizer() is optimizer:  # `super().step` runs the hooks too
+            return
+        self._optimizer = weakref.ref(optimizer)
+        factor = 1.0
+        if self.warm_up_steps.get(optimizer, WARM_UP_STEPS) < WARM_UP_STEPS:
+            self.warm_up_steps[optimizer] += 1
+            factor = self.warm_up_steps[optimizer] / WARM_UP_STEPS
+        if optimizer in self.shared and (own := total_lr(optimizer)):
+            factor *= self.shared[optimizer] / own
+        for group in optimizer.param_groups:
+            if factor != 1 and group.get("lr") is not None:
+                self._rates.append((group, group["lr"]))
+                group["lr"] = group["lr"] * factor
 
     def after_step(self) -> None:
         """Restores the program's learning rates."""
+        self._optimizer = None
         while self._rates:
             group, rate = self._rates.pop()
             group["lr"] = rate
-
-
-def find_optimizers() -> tuple[set[Optimizer], bool]:
-    """Returns all optimizers of this process, and whether it has an enabled GradScaler.
-
-    Waiting for their first step instead would cost an all-reduce, which may take minutes.
-    """
-    # The wrappers of trainers forward `param_groups` to the real optimizer.
-    optimizers = {each for each in find_instances(Optimizer) if "param_groups" in vars(each)}
-    scalers = find_instances(torch.GradScaler)
-    return optimizers, any(getattr(each, "_enabled", False) for each in scalers)
-
-
-def optimizers_of(parameters: Sequence[Tensor], candidates: Iterable[Optimizer]) -> list[Optimizer]:
-    """Returns the `candidates` that update any of `parameters`, in the same order on all ranks."""
-    indices = {parameter: index for index, parameter in enumerate(parameters)}
-    found = {}
-    for optimizer in candidates:
-        if own := [indices[each] for each in optimizer_parameters([optimizer]) if each in indices]:
-            found[optimizer] = own
-    return sorted(found, key=found.__getitem__)
 
 
 class CollectiveWatch:
@@ -123,7 +316,63 @@ class CollectiveWatch:
         return ""
 
 
-def name_families(optimizers: Iterable[Optimizer]) -> tuple[str, str]:
+def select(parameters: Sequence[Tensor], candidates: Iterable[Optimizer]) -> list[Optimizer]:
+    """Returns the `candidates` that update any of `parameters`, in the same order on all ranks."""
+    indices = {parameter: index for index, parameter in enumerate(parameters)}
+    found = {}
+    for optimizer in candidates:
+        if own := [indices[each] for each in optimizer_parameters([optimizer]) if each in indices]:
+            found[optimizer] = own
+    return sorted(found, key=found.__getitem__)
+
+
+def agree(checks: Sequence[Check]) -> Check:
+    """Combines the checks of all ranks. Raises ConfigurationError for wrong families."""
+    # The maximum is empty or False only if it is so on all ranks.
+    joint = Check(*map(max, zip(*checks, strict=True)))
+    if any(check.parameters != joint.parameters for check in checks):
+        return joint._replace(obstacle="the optimizers of the ranks update different parameters")
+    for rank, check in enumerate(checks):
+        if check.family_error:
+            raise ConfigurationError(f"rank {rank}: {check.family_error}")
+    for rank, check in enumerate(checks):
+        if check.families != checks[0].families:
+            raise ConfigurationError(
+                f"ranks disagree on the optimizer families: rank 0 has {checks[0].families}, and "
+                f"rank {rank} has {check.families}. Give {families.VARIABLE} and lasgd_family the "
+                "same values on all machines"
+            )
+    return joint
+
+
+def find_skipped(statuses: Mapping[int, Status]) -> str:
+    """Describes ranks that have skipped more than a few optimizer steps, or returns ""."""
+    steps = [status.steps for status in statuses.values()]
+    if max(steps) - min(steps) > LEAD:
+        return "some ranks keep skipping optimizer steps. All-reduce the condition for skipping"
+    return ""
+
+
+def total_lr(optimizer: Optimizer) -> float:
+    """Returns the sum of the learning rates, except GPU tensors, which would synchronize."""
+    rates = [group.get("lr") for group in optimizer.param_groups]
+    return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
+
+
+def _count_parameters(optimizer: Optimizer) -> int:
+    return sum(len(group["params"]) for group in optimizer.param_groups)
+
+
+def _states(optimizer: Optimizer) -> list[dict[str, Any]]:
+    return [state for state in optimizer.state.values() if isinstance(state, dict)]
+
+
+def _overlaps(optimizer: Optimizer, optimizers: Sequence[Optimizer]) -> bool:
+    others = optimizer_parameters(each for each in optimizers if each is not optimizer)
+    return not set(others).isdisjoint(optimizer_parameters([optimizer]))
+
+
+def _name_families(optimizers: Iterable[Optimizer]) -> tuple[str, str]:
     """Returns the names of the optimizers' families, and why they are invalid or else ""."""
     try:
         found = list(map(families.find_family, optimizers))
@@ -132,21 +381,7 @@ def name_families(optimizers: Iterable[Optimizer]) -> tuple[str, str]:
     return ", ".join(family.name if family else "none" for family in found), ""
 
 
-def check_families(rows: Sequence[tuple[str, str]]) -> None:
-    """Raises ConfigurationError unless the `name_families` of all ranks are valid and equal."""
-    for rank, (_, error) in enumerate(rows):
-        if error:
-            raise ConfigurationError(f"rank {rank}: {error}")
-    for rank, (names, _) in enumerate(rows):
-        if names != rows[0][0]:
-            raise ConfigurationError(
-                f"ranks disagree on the optimizer families: rank 0 has {rows[0][0]}, and rank "
-                f"{rank} has {names}. Give {families.VARIABLE} and lasgd_family the same values "
-                "on all machines"
-            )
-
-
-def find_unknown(optimizers: Iterable[Optimizer]) -> str:
+def _find_unknown(optimizers: Iterable[Optimizer]) -> str:
     """Describes an optimizer that has no family, or returns ""."""
     for optimizer in optimizers:
         if families.find_family(optimizer) is None:
@@ -154,46 +389,15 @@ def find_unknown(optimizers: Iterable[Optimizer]) -> str:
     return ""
 
 
-def find_mismatch(parameters: Sequence[Tensor], optimizers: Collection[Optimizer]) -> str:
-    """Describes how the optimizers fail to match the trainable `parameters`, or returns ""."""
-    trainable = {parameter for parameter in parameters if parameter.requires_grad}
-    optimized = [each for each in optimizer_parameters(optimizers) if each.requires_grad]
-    if trainable - set(optimized):
-        return "some parameters require gradients but have no optimizer (freeze them to average)"
-    if set(optimized) - trainable:
-        return "an optimizer also updates parameters that DDP does not synchronize"
-    if len(optimized) > len(trainable):
-        return "several optimizers update the same parameters"
-    return ""
-
-
-def total_lr(optimizers: Iterable[Optimizer]) -> float:
-    """Returns the sum of the learning rates, except GPU tensors, which would synchronize."""
-    rates = [group.get("lr") for each in optimizers for group in each.param_groups]
-    return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
-
-
-def wait_equalized(
-    parameters: Sequence[Tensor], optimizers: Iterable[Optimizer], warm_up: WarmUp
-) -> None:
-    """Gives `parameters` their mean over all ranks, and clears their optimizer state. Collective.
-
-    That state describes the gradients of one rank. With it, Adam's steps would be too short.
-    """
-    for parameter in parameters:
-        # Writes to `data` do not make autograd reject the backward pass that is in progress.
-        share = parameter.data.contiguous() / dist.get_world_size()
+def wait_mean(tensors: Iterable[Tensor]) -> None:
+    """Replaces `tensors` with their mean over all ranks, in place. Collective."""
+    for tensor in tensors:
+        # A sum in 16 bits would change even equal replicas.
+        dtype = torch.promote_types(tensor.dtype, torch.float32)
+        # Writes to `data` do not make autograd reject a backward pass that is in progress.
+        share = tensor.data.to(dtype).contiguous() / dist.get_world_size()
         dist.all_reduce(share)
-        parameter.data.copy_(share)
-    for optimizer in optimizers_of(parameters, optimizers):
-        family = families.find_family(optimizer)
-        # The state of Prodigy or of a schedule-free optimizer is more than moments.
-        is_kept = family is not None and family.momentum == "none"
-        if not is_kept:
-            clear_state(optimizer)
-            warm_up.steps[optimizer] = 0
-        if is_kept or (family is not None and not has_torch_step(optimizer)):
-            _wait_copied(optimizer, parameters[0].device)
+        tensor.data.copy_(share)
 
 
 def _wait_copied(optimizer: Optimizer, device: torch.device) -> None:

@@ -6,6 +6,7 @@ those of plain DDP until then.
 
 from __future__ import annotations
 
+import time
 import weakref
 from typing import Any
 
@@ -16,6 +17,13 @@ from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hoo
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
 from torch.utils.hooks import RemovableHandle
+
+from lasgd.core.tensors.flat_layout import is_singular_vector
+
+ROUND_S = 0.002
+CPU_BYTES_PER_S = 500e6
+"""Averaging is expected to add ROUND_S to a step, and to process a model on a CPU at this rate. The
+trial shows if it costs more (choice.py)."""
 
 
 class Reduction:
@@ -30,11 +38,20 @@ class Reduction:
         self.module: nn.Module = wrapper.module
         self.parameters = [each for each in wrapper._module_parameters if each.requires_grad]
         """The parameters whose gradients DDP reduces."""
-        self.gradient_bytes = sum(parameter.nbytes for parameter in self.parameters)
+        tables = [each for each in self.module.modules() if getattr(each, "sparse", False) is True]
+        sparse = {parameter for table in tables for parameter in table.parameters()}
+        self.gradient_bytes = sum(each.nbytes for each in self.parameters if each not in sparse)
+        """The size of the dense gradients."""
+        on_cpu_bytes = sum(each.nbytes for each in self.parameters if each.is_cpu)
+        self.averaging_cost_s = ROUND_S + on_cpu_bytes / CPU_BYTES_PER_S
+        self.first_forward_s: float | None = None
+        """The time of the first forward pass, until the coordinator has used it."""
+        self.different_buffers: dict[str, tuple[nn.Module, str]] = {}
+        """The buffers that are broadcast while averaging, each with its module and its key."""
         self.shares_buffers = vars(wrapper).get("forward_sync_buffers")
         if self.shares_buffers is None:  # the attribute had another name before PyTorch 2.13
             self.shares_buffers = wrapper.broadcast_buffers
-        self._wrapper = weakref.proxy(wrapper)
+        self.wrapper = weakref.proxy(wrapper)
         self._world = wrapper.process_group
         self._group = self._world  # the process group of the current pass
         self._handles: list[RemovableHandle] = []
@@ -47,17 +64,33 @@ class Reduction:
         """Returns why this wrapper cannot be averaged, or ""."""
         if self.mode == "exact":
             return 'the mode is "exact"'
-        if self._wrapper._get_ddp_logging_data().get("comm_hook"):
+        if self.wrapper._get_ddp_logging_data().get("comm_hook"):
             return "the program has registered a communication hook"
-        if getattr(self._wrapper, "_use_python_reducer", False):
+        if getattr(self.wrapper, "_use_python_reducer", False):
             return "the all-reduce is compiled into the backward pass"
         return ""
 
-    def begin_forward(self, wrapper: Any) -> Any:
+    def find_buffers(self) -> dict[str, tuple[nn.Module, str]]:
+        """Returns the buffers that DDP broadcasts, except those that must fit a rank's weights."""
+        buffers = {}
+        for prefix, module in self.module.named_modules():
+            for name, buffer in module.named_buffers(prefix, recurse=False):
+                key = name.rpartition(".")[2]
+                is_own = hasattr(module, "track_running_stats") or is_singular_vector(module, key)
+                is_shared = self.shares_buffers and name not in self.wrapper.parameters_to_ignore
+                if is_shared and not is_own and buffer.layout is torch.strided:
+                    buffers[name] = module, key
+        return buffers
+
+    def begin_forward(self) -> Any:
         """Returns the process group of this forward pass and of its backward pass.
 
-        It does not communicate, because one rank may run a forward pass alone.
+        It communicates only where DDP would, because one rank may run a forward pass alone.
         """
+        wrapper = self.wrapper
+        if self.node_group and self.different_buffers and wrapper.will_sync_module_buffers():
+            buffers = [getattr(*place).data for place in self.different_buffers.values()]
+            wrapper._distributed_broadcast_coalesced(buffers, wrapper.broadcast_bucket_size)
         group = self.node_group or self._world
         if not torch.is_grad_enabled():
             return group
@@ -66,12 +99,11 @@ class Reduction:
             # Such a reducer has an all-reduce of its own, for the parameters that were used.
             wrapper.reducer._update_process_group(group)
 
-        is_new_pass = wrapper.require_backward_grad_sync
-        self.expects_pass |= is_new_pass
-        self.coordinator.begin_forward(self.gradient_bytes * is_new_pass)
-        if not self.coordinator.watches_passes:
-            self.remove_hooks()
-        elif not self._handles:
+        self.expects_pass |= wrapper.require_backward_grad_sync
+        self.coordinator.begin_forward(self)
+        if self.first_forward_s is None and self.expects_pass:
+            self.first_forward_s = time.perf_counter()
+        if not self._handles:
             for parameter in self.parameters:
                 if parameter.requires_grad:
                     handle = parameter.register_post_accumulate_grad_hook(self._on_gradient)
@@ -84,18 +116,23 @@ class Reduction:
         while self._handles:
             self._handles.pop().remove()
 
-    def _on_gradient(self, _: Tensor) -> None:
-        """Reports a pass to the coordinator, before DDP sees the first gradient of that pass."""
-        if not self.expects_pass:
-            return
+    def _on_gradient(self, parameter: Tensor) -> None:
+        """Shows a gradient to the coordinator, before DDP sees it."""
+        coordinator = self.coordinator
+        if self.expects_pass:
+            self._wait_pass()
+        coordinator.timer.watch_backward()
+        if coordinator.gradients:
+            coordinator.gradients.add_gradient(parameter)
+
+    def _wait_pass(self) -> None:
         self.expects_pass = False
-        self.coordinator.wait_pass(self)
-        if self.node_group is None:
-            return
-        self._group = self.node_group
-        if not self._has_hook:
+        self.coordinator.wait_pass(self, self.coordinator.timer)
+        # If averaging has just ended, this pass is still local, like its forward pass.
+        self._group = self.node_group or self._group
+        if self.node_group and not self._has_hook:
             self._has_hook = True
-            dist._register_comm_hook(self._wrapper.reducer, self, Reduction._reduce)
+            dist._register_comm_hook(self.wrapper.reducer, self, Reduction._reduce)
 
     def _reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         if self._group is not self._world:
@@ -103,10 +140,12 @@ class Reduction:
             if self.coordinator.has_scaler:
                 self._wait_overflow_shared(bucket)
         elif self._has_drifted and bucket.is_last():  # all gradients have been computed
-            self._has_drifted = not self.coordinator.wait_equalized(self)
+            self._has_drifted = False
+            self.coordinator.wait_equalized(self)
         if self._group.size() == 1:
             return noop_hook(None, bucket)
-        return allreduce_hook(self._group, bucket)
+        with self.coordinator.timer.waiting():  # lasgd's backend completes the all-reduce here
+            return allreduce_hook(self._group, bucket)
 
     def _wait_overflow_shared(self, bucket: dist.GradBucket) -> None:
         """Makes a GradScaler skip the step on all ranks if any rank overflows, as under DDP."""
@@ -114,5 +153,6 @@ class Reduction:
         if bucket.is_last():
             zero_or_nan = torch.stack(self._bucket_sums).sum() * 0
             self._bucket_sums.clear()
-            dist.all_reduce(zero_or_nan, group=self._world)
+            with self.coordinator.timer.waiting():
+                dist.all_reduce(zero_or_nan, group=self._world)
             bucket.buffer().mul_(1 + zero_or_nan)

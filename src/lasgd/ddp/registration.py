@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import multiprocessing.util
 import os
+import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -12,9 +13,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.common.errors import ConfigurationError, PeerError
+from lasgd.common.torch_distributed import group_timeout_s
 from lasgd.core.update_rule.families import read_variable
 from lasgd.ddp.coordinator import Coordinator
 from lasgd.ddp.handshake import Handshake
+from lasgd.ddp.lockstep import Status
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
@@ -36,7 +39,7 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Re
         tensors += wrapper.modules_buffers
     coordinator = _coordinators.get(dist.group.WORLD)
     if coordinator:
-        coordinator.wait_reached("wrapper")
+        coordinator.wait_reached(Status("wrapper"))
     handshake = Handshake(wrapper)
     handshake.wait_compared(mode, tensors)
     coordinator = coordinator or _wait_coordinator(handshake)
@@ -55,7 +58,28 @@ def wait_ended() -> None:
     """Prints the summary and disconnects. Raises PeerError if other ranks are still training."""
     while _coordinators:
         _, coordinator = _coordinators.popitem()
-        coordinator.wait_closed()
+        coordinator.wait_closed(_describe_exit(coordinator.cluster.rank))
+
+
+def stats() -> dict[str, float]:
+    """Returns this rank's statistics of a DDP program as a flat dict of numbers, for any logger.
+
+    It neither communicates nor synchronizes a GPU. The keys, such as "lasgd/step_s", are the same
+    throughout a run, and are listed in docs/how-to/ddp.md. Without a run, the dict is empty.
+    """
+    for coordinator in _coordinators.values():
+        return coordinator.monitor.stats().flat()
+    return {}
+
+
+def _describe_exit(rank: int) -> str:
+    """Describes the exception that ends the program, or returns ""."""
+    error = sys.exception() or getattr(sys, "last_value", None)
+    if isinstance(error, SystemExit):  # with which a trainer may answer Ctrl-C
+        error = error.__context__
+    if isinstance(error, KeyboardInterrupt):
+        return f"Ctrl-C has stopped rank {rank}"
+    return f"rank {rank} has failed with {type(error).__name__}" if error else ""
 
 
 def _wait_coordinator(handshake: Handshake) -> Coordinator | None:
@@ -84,7 +108,10 @@ def _wait_ended_at_exit() -> None:
 
 
 def _read_timeout_s() -> float:
-    text = os.environ.get("LASGD_DDP_TIMEOUT_S") or "60"
+    """Returns the time after which a silent rank ends the run."""
+    text = os.environ.get("LASGD_DDP_TIMEOUT_S")
+    if not text:
+        return group_timeout_s(dist.group.WORLD)
     with contextlib.suppress(ValueError):
         if float(text) >= MIN_TIMEOUT_S:
             return float(text)

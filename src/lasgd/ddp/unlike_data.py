@@ -15,61 +15,91 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.common.devices import HostCopy
+from lasgd.common.devices import HostCopy, to_device
 from lasgd.core.status.health import PersistenceTest
-from lasgd.ddp.lockstep import Status
+from lasgd.ddp.lockstep import Collator, Signs, Status
 
 ELEMENTS = 256
-WINDOW_STEPS = 8
-EARLY_WINDOW_STEPS = 2
-EARLY_STEPS = 32
-"""For this many steps, the windows are shorter, so that a strong difference is found early."""
-
-
-class GradientSampler:
-    """Sums the same elements of the gradient on all ranks, without synchronizing a GPU."""
-
-    def __init__(self, parameters: Sequence[Tensor]):
-        # The last matrix is usually the output layer, whose gradient differs most.
-        self._parameter = max(reversed(parameters), key=lambda each: each.dim() > 1)
-        chosen = random.Random(0).choices(range(self._parameter.numel()), k=ELEMENTS)
-        self._indices = torch.tensor(chosen, device=self._parameter.device)
-        self._total = torch.zeros_like(self._indices, dtype=torch.float32)
-        self._steps = 0
-        self._windows: deque[HostCopy] = deque()
-
-    def add(self) -> None:
-        """Adds the gradient of one step."""
-        gradient = self._parameter.grad
-        if gradient is not None and not gradient.is_sparse:
-            self._total += gradient.detach().take(self._indices).real
-        self._steps += 1
-        window = EARLY_WINDOW_STEPS if self._steps < EARLY_STEPS else WINDOW_STEPS
-        if self._steps % window == 0:
-            self._windows.append(HostCopy(self._total.sign().char()))
-            self._total.zero_()
-
-    def pop(self) -> list:
-        """Removes the oldest complete window, and returns the signs of its sums, or else []."""
-        if self._windows and self._windows[0].is_complete:
-            return self._windows.popleft().wait().tolist()
-        return []
+WINDOW_STEPS = 2
+"""The gradients of this many steps are summed. Longer windows would reach into the next epoch of a
+small data set, in which each rank's random share of the samples has a direction too."""
 
 
 class GradientComparison:
-    """Compares the gradient signs of all node leaders, with the same result on all ranks."""
+    """Samples one matrix of each node without synchronizing a GPU, and compares the samples.
 
-    def __init__(self, leaders: Sequence[int]):
-        self._windows = {rank: deque() for rank in leaders}
+    It takes the first matrix that gets a gradient, which is the output layer, whose gradient
+    differs most. If the nodes have no gradients in common there, it takes the next.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor], leaders: Sequence[int]):
+        self.lacks_evidence = False
+        """Whether no matrix is left that could be compared."""
+        self.is_unlike = False
+        """Whether the gradients keep differing in the same direction. It is equal on all ranks."""
+        self.alike_windows = 0
+        """The latest windows in a row that have given no evidence of unlike data."""
+        self._candidates = {each: index for index, each in enumerate(parameters) if each.dim() > 1}
+        self._parameter: Tensor | None = None
+        self._latest: Tensor | None = None
+        self._window: list[Tensor] = []
+        self._steps = 0
+        self._copies: deque[tuple[int, HostCopy]] = deque()
+        self._collator = Collator[Signs](leaders)
         self._test = PersistenceTest()
 
-    def has_unlike_data(self, statuses: Mapping[int, Status]) -> bool:
-        """Adds the statuses of one pass, and returns whether the distributions differ."""
-        for rank, status in statuses.items():
-            if len(status.signs) == ELEMENTS:
-                self._windows[rank].append(status.signs)
-        if not all(self._windows.values()):
-            return False
-        table = np.array([windows.popleft() for windows in self._windows.values()])
-        table *= table.all(axis=0)  # only elements that all ranks train can conflict
-        return self._test.add(len(table) * table - table.sum(axis=0))
+    def add_gradient(self, parameter: Tensor) -> None:
+        """Samples a parameter's gradient, if it is the chosen one."""
+        gradient = parameter.grad
+        if gradient is None or gradient.is_sparse:
+            return
+        if self._parameter is None and parameter in self._candidates:
+            self._parameter = parameter
+            chosen = random.Random(0).choices(range(parameter.numel()), k=ELEMENTS)
+            self._indices = to_device(torch.tensor(chosen), parameter.device)
+        if parameter is self._parameter:
+            self._latest = gradient.detach().take(self._indices).real.float()
+
+    def add_step(self, is_averaged: bool) -> None:
+        """Counts an optimizer step that has followed a pass."""
+        if self._parameter is not None and self._latest is not None:
+            if is_averaged:  # the gradient is now that of the whole node, which has less noise
+                self.add_gradient(self._parameter)
+            self._window.append(self._latest)
+        self._latest = None
+        self._steps += 1
+        if self._steps % WINDOW_STEPS == 0:
+            total = torch.stack(self._window or [torch.zeros(ELEMENTS)]).sum(0)
+            index = -1 if self._parameter is None else self._candidates[self._parameter]
+            self._copies.append((index, HostCopy(total)))
+            self._window.clear()
+
+    def pop(self) -> list[Signs]:
+        """Removes the windows that have reached the host, and returns the signs of their sums."""
+        windows = []
+        while self._copies and self._copies[0][1].is_complete:
+            index, copy = self._copies.popleft()
+            total = copy.wait().numpy()
+            windows.append((index, np.packbits([total > 0, total < 0]).tobytes().hex()))
+        return windows
+
+    def compare(self, statuses: Mapping[int, Status]) -> None:
+        """Adds the windows in the statuses of one pass."""
+        for windows in self._collator.add({rank: each.signs for rank, each in statuses.items()}):
+            indices = {index for index, _ in windows}
+            table = np.array([_unpack(signs) for _, signs in windows])
+            table *= table.all(axis=0)  # only elements that all ranks train can conflict
+            if len(indices) == 1 and table.any():
+                self.is_unlike = self._test.add(len(table) * table - table.sum(axis=0))
+                self.alike_windows = 0 if self._test.evidence else self.alike_windows + 1
+                continue
+            self.lacks_evidence = -1 in indices
+            self._candidates = {each: i for each, i in self._candidates.items() if i not in indices}
+            if self._parameter not in self._candidates:
+                self._parameter = None
+                self._window.clear()
+
+
+def _unpack(signs: str) -> np.ndarray:
+    bits = np.unpackbits(np.frombuffer(bytes.fromhex(signs), np.uint8), count=2 * ELEMENTS)
+    return bits[:ELEMENTS].astype(int) - bits[ELEMENTS:]

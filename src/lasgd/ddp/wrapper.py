@@ -30,13 +30,20 @@ EXACT_ARGUMENTS = (
 """With these arguments, DDP reduces gradients in a way that lasgd cannot replace."""
 
 
-class DistributedDataParallel(TorchDDP):
+class _Base(TorchDDP):
+    def __init__(self) -> None:
+        # Containers such as mmengine's call `super(DistributedDataParallel, self).__init__()` to
+        # bypass DDP's constructor. With lasgd's class under that name, the call arrives here.
+        super(TorchDDP, self).__init__()
+
+
+class DistributedDataParallel(_Base):
     """PyTorch's DistributedDataParallel, which averages in the background if the network is slow.
 
-    It measures the link and the first steps. If the all-reduce of the gradients costs little, it
-    is exactly DDP. Otherwise each machine takes local steps, while the replicas are averaged in the
-    background. All ranks must then draw from the same distribution and make the same decisions,
-    although their weights and gradients differ slightly. See docs/how-to/ddp.md.
+    It measures how long the steps wait for the all-reduce of the gradients. While that is little,
+    it is exactly DDP. Otherwise each machine takes local steps, and the replicas are averaged in
+    the background. All ranks must then draw from the same distribution and make the same
+    decisions, although their weights and gradients differ slightly. See docs/how-to/ddp.md.
 
     Args:
         module: The model. All further arguments of PyTorch's class keep their meaning.
@@ -76,7 +83,7 @@ class DistributedDataParallel(TorchDDP):
             arguments.update(device_ids=None, output_device=None)
 
         if reason := _reason_for_plain_ddp(arguments):
-            super().__init__(**arguments)
+            TorchDDP.__init__(self, **arguments)
             if dist.get_rank() == 0:
                 report(f"using exact DDP, because {reason}")
             return
@@ -84,7 +91,7 @@ class DistributedDataParallel(TorchDDP):
         from lasgd.ddp.registration import wait_registered
 
         # DDP's own initial broadcast would also send weights that are already equal.
-        super().__init__(**{**arguments, "init_sync": False})
+        TorchDDP.__init__(self, **{**arguments, "init_sync": False})
         self._reduction = wait_registered(self, chosen, arguments)
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
@@ -102,7 +109,7 @@ class DistributedDataParallel(TorchDDP):
     def _prepare_forward(self) -> None:
         assert self._reduction is not None
         # DDP broadcasts its buffers in this group.
-        self.process_group = self._reduction.begin_forward(self)
+        self.process_group = self._reduction.begin_forward()
 
     def join_hook(self, **kwargs: Any) -> Any:
         """Supports uneven inputs as PyTorch's class does. The run then uses exact DDP."""

@@ -70,9 +70,9 @@ class ProgressDisplay(AbstractContextManager["ProgressDisplay"]):
         for message in state["notes"]:
             self.warn(message)
 
-        line = format_state(state)
+        line = state.get("summary") or format_state(state)  # a DDP run has a summary
         silent_s = now_s - self._changed_s
-        if all(rank["state"] == "left" for rank in state["ranks"]):
+        if all(rank.get("state") == "left" for rank in state["ranks"]):
             line = "training has ended; waiting for the results"
         elif silent_s > HEARTBEAT_TIMEOUT_S:
             line = f"no update from this run for {format_duration(silent_s)}"
@@ -97,6 +97,17 @@ def format_state(state: Mapping[str, Any]) -> str:
 
 
 def _render(state: Mapping[str, Any], line: str) -> RenderableType:
+    title = Text(state["title"], style="bold")
+    if "summary" in state:
+        rows = [
+            {
+                "rank": str(rank["rank"]),
+                "computed": format_duration(rank["computed_s"]),
+                "waited": format_duration(rank["waited_s"]),
+            }
+            for rank in state["ranks"]
+        ]
+        return Group(title, Text(line), rank_table(rows))
     rows = [
         {
             "rank": str(rank["rank"]),
@@ -111,7 +122,7 @@ def _render(state: Mapping[str, Any], line: str) -> RenderableType:
         for rank in state["ranks"]
     ]
     bar = ProgressBar(total=1.0, completed=state["progress"])
-    return Group(Text(state["title"], style="bold"), bar, Text(f"\n{line}"), rank_table(rows))
+    return Group(title, bar, Text(f"\n{line}"), rank_table(rows))
 
 
 def _format_link(rank: Mapping[str, Any]) -> str:
@@ -194,7 +205,8 @@ def _results(run: RunRecord) -> dict[str, str]:
         results["top-1"] = format_number(run.final.top1, ".2%")
         results["top-5"] = format_number(run.final.top5, ".2%")
         results["loss"] = format_number(run.final.loss, ".4f")
-    results["samples"] = f"{run.samples:,}"
+    if "axis" not in run.settings:  # a DDP run does not know its samples
+        results["samples"] = f"{run.samples:,}"
     if run.resumed_from_samples:
         results["resumed from"] = f"{run.resumed_from_samples:,} samples"
     results["wall time"] = format_duration(run.wall_s)

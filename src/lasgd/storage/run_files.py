@@ -68,7 +68,8 @@ class RunFiles:
     def bind(self, runtime: RankRuntime) -> None:
         """Subscribes the outputs to the metrics of `runtime`."""
         for tracker in self._trackers:
-            sink = TrackerSink(tracker, runtime.leadership, self._folder, self._settings)
+            preceding_ranks = runtime.leadership.preceding_ranks
+            sink = TrackerSink(tracker, preceding_ranks, self._folder, self._settings)
             runtime.metrics_logger.add_sink(sink)
 
     def wait_resumed(self, runtime: RankRuntime) -> ScriptState | None:

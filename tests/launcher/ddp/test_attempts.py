@@ -41,7 +41,7 @@ class Run:
         return [self.join(agent) for agent in 2 * agents][-1]
 
     def report(self, agent, own=None):
-        return self.request("report ddp", (f"{agent:016}", own), Outcome)
+        return self.request("report ddp", (f"{agent:016}", own, 1800), Outcome)
 
 
 def test_the_order_of_the_ranks_does_not_depend_on_who_arrives_first():

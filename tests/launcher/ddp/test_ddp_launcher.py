@@ -132,7 +132,9 @@ def test_a_mistake_ends_all_machines_with_its_remedy_and_without_a_restart(pair,
 def test_all_ranks_can_save_after_sigterm_and_a_run_without_ddp_says_so(run, option, backend):
     code = f"{TORCH}dist.init_process_group('gloo')\nstops = []\n"
     code += f"signal.signal(signal.SIGTERM, lambda *_: stops.append(1))\n{STEP}"
-    code += "while not stops: time.sleep(0.05)\ndist.barrier()\nprint('saved', dist.get_backend())"
+    code += (
+        "while not stops: time.sleep(0.05)\ndist.barrier()\nprint('saved', dist.group.WORLD.name())"
+    )
     first = run(f"{FIRST} {option}", code)
     first.wait_printed("--join")
     machines = first, run(f"{SECOND} {option}")

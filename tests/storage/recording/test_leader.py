@@ -145,7 +145,7 @@ def test_a_tracker_moves_to_the_next_rank_and_back_to_a_returning_one():
         log=lambda _, samples: calls.append(samples), close=lambda: calls.append("closed")
     )
     state.members = (0, 1)
-    sink = TrackerSink(tracker, leadership, None, {"model": "net"})
+    sink = TrackerSink(tracker, leadership.preceding_ranks, None, {"model": "net"})
     for samples, members in enumerate([(0, 1), (1,), (0, 1)]):
         state.members = members
         entry: Any = SimpleNamespace(stats=SimpleNamespace(flat=dict, samples=samples), logged={})

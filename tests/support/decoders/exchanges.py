@@ -21,8 +21,9 @@ from lasgd.communication.network.key_value_service import RequestRejected
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
-from lasgd.ddp.lockstep import Status, find_disagreement
-from lasgd.ddp.unlike_data import ELEMENTS, GradientComparison
+from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
+from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.unlike_data import GradientComparison
 from lasgd.launcher.ddp.rendezvous import Machine, Outcome, Rendezvous, RunSettings
 from lasgd.runtime.membership.broadcast import (
     MAX_RESIZED_ELEMENTS,
@@ -223,18 +224,23 @@ def pass_statuses() -> Process:
     """Each message is the status of a backward pass of a DDP program."""
 
     def process(data: bytes) -> None:
-        comparison = GradientComparison([0, 1])
+        comparison = GradientComparison([torch.zeros(1, 1)], [0, 1])
         for payload in messages_of(data):
             other = decode(payload, "rank 1", "its status", schema=Status)
-            statuses = {0: Status("pass", signs=[1] * ELEMENTS), 1: other}
+            statuses = {
+                0: Status("pass", resumed=Resumed(0, False, 1.0), signs=[(0, "f0" * 64)]),
+                1: other,
+            }
             assert_printable(find_disagreement(statuses, 0) + other.problem)
-            comparison.has_unlike_data(statuses)
+            comparison.compare(statuses)
 
     yield process
 
 
 def pass_status_seeds() -> list[bytes]:
-    return [sequence(encode(Status("pass", "", 0.1, 2, [-1] * ELEMENTS)), encode(Status("end")))]
+    times = [PassTimes(0.1, 0.05, "exact")]
+    status = Status("pass", "", [0.1], 2, False, Resumed(5, True, 0.1), times, [(0, "0f" * 64)])
+    return [sequence(encode(status), encode(Status("end")))]
 
 
 TARGETS = [

@@ -127,7 +127,10 @@ class Operation:
                 members.ended.add(name)
             link = members.messenger.link(name)
             waited_s = time.perf_counter() - begin_s
-            if min(waited_s, link.silent_s) > members.launch.timeout_s + LAUNCHER_LEAD_S:
+            limit_s = members.launch.timeout_s or members.timeout_s
+            if link.has_exited:
+                limit_s = 0.0
+            if min(waited_s, link.silent_s) > limit_s + LAUNCHER_LEAD_S:
                 raise self._error(peer, "was killed, or does not respond. See its output")
             if min(waited_s, link.stalled_s) > members.timeout_s:
                 problem = f"has not called it within the group's timeout of {members.timeout_s:g} s"

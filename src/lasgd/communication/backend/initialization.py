@@ -118,6 +118,7 @@ class GroupFactory:
         self._groups: list[dist.ProcessGroup] = []
 
         self._messenger = create_messenger(launch.relay, secret, launch.address)
+        self._messenger.forgets_peers = False
         self.store.set(f"address of rank {launch.rank}", encode(self._messenger.contact))
         self._world = list(range(len(launch.hosts)))
         payloads = [self.store.get(f"address of rank {rank}") for rank in self._world]

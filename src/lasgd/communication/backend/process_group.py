@@ -132,6 +132,7 @@ class EncryptedProcessGroup(dist.ProcessGroup):
     def __init__(self, members: Members):
         super().__init__(members.ranks.index(members.launch.rank), len(members.ranks))  # pyright: ignore[reportCallIssue]
         self.group_name = members.channel  # pyright: ignore[reportAttributeAccessIssue]
+        self.timeout_s = members.timeout_s
         self._members = members
         self._all = range(len(members.ranks))
         self._count = 0

@@ -25,8 +25,9 @@ class Launch(msgspec.Struct, frozen=True):
     """The IP address on which this rank accepts direct connections."""
     folder: str
     """A temporary folder that the ranks of this machine share with their launcher."""
-    timeout_s: float
-    """The time after which a machine that does not respond counts as lost."""
+    timeout_s: float | None
+    """The time after which a machine that does not respond counts as lost, if the user has set it.
+    Otherwise that is the timeout of the program's process group."""
 
     @staticmethod
     def from_environment() -> Launch | None:

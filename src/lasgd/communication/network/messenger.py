@@ -52,6 +52,8 @@ THIN_BYTES_PER_S = 100e3
 MAX_KEEPALIVE_S = 6.0
 """The longest keepalive interval. On a link that is slower than `THIN_BYTES_PER_S`, the interval
 grows in inverse proportion to the rate."""
+EXIT_KEEPALIVES = 4
+"""Connections that close within this many keepalive intervals of a packet show an exit."""
 STALE_S = 1.5
 """A direct connection is avoided if the reply to a keepalive takes this long, plus three round
 trips."""
@@ -106,6 +108,9 @@ class LinkStatus(NamedTuple):
     keepalive_s: float = KEEPALIVE_S
     """How long the peer may be silent before it is asked for a reply. The interval is longer on
     slow links."""
+    has_exited: bool = False
+    """Whether the connections have closed soon after the peer's last packet. Those of a frozen or
+    unreachable process close much later."""
 
 
 @dataclass
@@ -115,6 +120,7 @@ class _Peer:
     stream: MessageStream
     heard_s: float  # when its latest packet arrived, over any route
     has_answered: bool = False
+    has_exited: bool = False
     connection: ClientConnection | None = None
     route: bytes = b""  # the route in use, if any
     heard_by_route: dict[bytes, float] = field(default_factory=dict)  # only routes that are open
@@ -160,6 +166,8 @@ class Messenger:
         self._context = zmq.Context(io_threads=1)
         self._listener = self._context.socket(zmq.ROUTER)
         self.max_keepalive_s = KEEPALIVE_S if interfaces.is_loopback(host) else MAX_KEEPALIVE_S
+        self.forgets_peers = True
+        """Whether FORGET_S applies. A fixed group of ranks must outlast a longer silence."""
         self.max_relayed_bytes_per_s = math.inf
         """The maximum rate of sending to each peer through the relay. The kernel cannot limit this
         rate, because all relayed packets share one connection."""
@@ -303,6 +311,7 @@ class Messenger:
                 stalled_s=now_s - peer.stream.progress_s,
                 max_round_trip_s=peer.stream.max_round_trip_s,
                 keepalive_s=self._keepalive_s(peer),
+                has_exited=peer.has_exited and not peer.heard_by_route,
             )
 
     def close(self, flush: bool = True) -> None:
@@ -501,11 +510,13 @@ class Messenger:
         """Connects to the peers, chooses the route to each, and tests the unused connections."""
         has_relay = self._relay is not None and self._relay.wait_connected()
         for name, peer in list(self._peers.items()):
-            if now_s - peer.heard_s > FORGET_S:
+            if self.forgets_peers and now_s - peer.heard_s > FORGET_S:
                 self._forget(name, peer)
             else:
                 self._dial(name, peer)
                 self._maintain_peer_routes(peer, has_relay, now_s)
+                if now_s - peer.heard_s < EXIT_KEEPALIVES * self._keepalive_s(peer):
+                    peer.has_exited = peer.has_answered and not peer.heard_by_route
         if not has_relay:
             self._relay_sent_s = 0.0  # register again as soon as the relay is back
         elif now_s - self._relay_sent_s > self.max_keepalive_s:

@@ -35,6 +35,8 @@ class Recovery:
         self.latest_reason = Health.DIVERGED
         """The reason for the latest recovery, also after it has finished."""
         self.divergence = DivergenceDetector()
+        self.drifts: dict[int, float] = {}
+        """The L2 distance of each fragment's latest snapshot from the mean before it."""
         self._stage: object = 0
         self._peaks: dict[int, float] = {}  # of each fragment's previous snapshot
         self._first_invalid_step: int | None = None  # of a copy with NaN or Inf
@@ -73,6 +75,8 @@ class Recovery:
         has_spike = peak > MAX_PEAK_GROWTH * self._peaks.get(views.fragment.index, math.inf)
         self._peaks[views.fragment.index] = peak
         drift = latest.drift(views, is_exact=has_spike)
+        if math.isfinite(drift):
+            self.drifts[views.fragment.index] = drift
         # Weighting by speed or by shard lengthens the local steps on purpose.
         drift /= max(1.0, self._hooks.lr_scale())
         norm = partial(latest.norm, views)  # a pass over the fragment, which is rarely needed

@@ -167,7 +167,7 @@ class PersistenceTest:
     def __init__(self) -> None:
         self._vectors: deque[np.ndarray] = deque(maxlen=2)
         self._length = 0
-        self._evidence = 0.0
+        self.evidence = 0.0
 
     def add(self, vector: np.ndarray) -> bool:
         """Adds the next vector, and returns whether the latest vectors keep their direction."""
@@ -176,6 +176,6 @@ class PersistenceTest:
             earlier = self._vectors[0]
             norms = np.linalg.norm(vector) * np.linalg.norm(earlier)
             cosine = float(np.vdot(vector, earlier) / (norms or 1))
-            self._evidence = max(0.0, self._evidence + min(1.0, cosine / MAX_COSINE - 1))
+            self.evidence = max(0.0, self.evidence + min(1.0, cosine / MAX_COSINE - 1))
         self._vectors.append(vector)
-        return self._evidence > THRESHOLD * math.log(self._length)
+        return self.evidence > THRESHOLD * math.log(self._length)

@@ -487,12 +487,12 @@ def _model_tensors(
             seen.add(memory_key(tensor))
             if key not in persistent:
                 parameters.append(_ModelTensor(name, owner, key, tensor))
-            elif _can_average(tensor) and not _is_singular_vector(owner, key):
+            elif _can_average(tensor) and not is_singular_vector(owner, key):
                 buffers.append(_ModelTensor(name, owner, key, tensor))
     return parameters, buffers
 
 
-def _is_singular_vector(owner: nn.Module, key: str) -> bool:
+def is_singular_vector(owner: nn.Module, key: str) -> bool:
     """Returns whether a buffer is a vector of either of PyTorch's `spectral_norm` functions.
 
     The sign of such a vector is arbitrary, so its mean may vanish. Each rank derives its own vector

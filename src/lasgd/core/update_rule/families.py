@@ -137,7 +137,9 @@ def find_family(optimizer: Optimizer) -> Family | None:
         of_class = _family_of_class(optimizer)
         # A subclass may have other groups than its base, and then has no family.
         if of_class is not None and not _find_misfit(optimizer, of_class):
-            return of_class
+            # Schedule-free optimizers keep their values anyway, and need their family.
+            is_switched_off = by_variable.get("") is UNCHANGED and of_class is not SCHEDULE_FREE
+            return UNCHANGED if is_switched_off else of_class
         family = by_variable.get("")
     if family is not None and (misfit := _find_misfit(optimizer, family)):
         raise ConfigurationError(

@@ -24,7 +24,9 @@ from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.ddp.notices import report
 from lasgd.launcher.ddp.program_hooks import NESTED_LAUNCHER
 from lasgd.launcher.ddp.rendezvous import (
+    DEFAULT_TIMEOUT_S,
     LINGER_S,
+    OUTAGE_S,
     Assignment,
     Machine,
     Outcome,
@@ -58,6 +60,7 @@ class Heartbeat:
     def __init__(self, client: StoreClient, agent_id: str, assignment: Assignment, server: str):
         """`server` is the name of the rendezvous machine in error messages."""
         self.outcome = assignment.outcome
+        self.timeout_s = assignment.settings.timeout_s or DEFAULT_TIMEOUT_S
         self._client = client
         self._agent_id = agent_id
         self._assignment = assignment
@@ -79,18 +82,27 @@ class Heartbeat:
         return self.outcome
 
     def _run(self) -> None:
-        _, max_restarts, timeout_s = self._assignment.settings
+        heard_s = time.perf_counter()
         while self.outcome is None:
             time.sleep(WAITING_INTERVAL_S)
             self._has_ended.wait(INTERVAL_S)
-            message = self._agent_id, self._own
+            timeout_s = self.timeout_s
+            if self._own and self._own.exit_code:  # nothing is left to wait for
+                timeout_s = min(timeout_s, OUTAGE_S)
+            message = self._agent_id, self._own, self.timeout_s
             try:
                 self.outcome = wait_reply(
-                    self._client, "report ddp", message, timeout_s=timeout_s, schema=Outcome | None
+                    self._client,
+                    "report ddp",
+                    message,
+                    timeout_s=min(timeout_s, OUTAGE_S),
+                    schema=Outcome | None,
                 )
+                heard_s = time.perf_counter()
             except TimeoutError:
-                restarts = self._assignment.attempt < max_restarts
-                self.outcome = silence(self._server, timeout_s)._replace(restarts=restarts)
+                if time.perf_counter() - heard_s >= timeout_s:
+                    restarts = self._assignment.attempt < self._assignment.settings.max_restarts
+                    self.outcome = silence(self._server, timeout_s)._replace(restarts=restarts)
             except (OSError, LasgdError) as error:
                 self.outcome = Outcome(1, f"the connection to {self._server} has failed: {error}")
 
@@ -148,7 +160,8 @@ class Agent:
                 outcome = assignment.outcome or self._wait_attempt(assignment, heartbeat)
             if not outcome.restarts:
                 return outcome
-            _, max_restarts, wait_s = assignment.settings
+            _, max_restarts, timeout_s = assignment.settings
+            wait_s = timeout_s or wait_s
             self._say(outcome.message)
             self._say(f"restarting all ranks ({assignment.attempt + 1} of {max_restarts})")
 
@@ -216,6 +229,7 @@ class Agent:
                 workers.start(self._job.command)
                 own = None
                 while not (outcome := heartbeat.wait_outcome(POLL_INTERVAL_S)):
+                    heartbeat.timeout_s = workers.timeout_s
                     if own is None and (own := workers.poll()):
                         heartbeat.report(own)
                     if own and own.exit_code:  # the rendezvous may be out of reach for long

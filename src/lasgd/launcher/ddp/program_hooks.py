@@ -1,8 +1,8 @@
 """The hooks that `lasgd run` installs in each Python process of a DDP program.
 
-They replace two public names of PyTorch, `DistributedDataParallel` and `init_process_group`. They
-also check at the first optimizer step that the program is distributed, and record an uncaught
-exception for the launcher.
+They replace three public names of PyTorch: `DistributedDataParallel`, `init_process_group` and
+`get_backend`. They also check at the first optimizer step that the program is distributed, and
+record an uncaught exception for the launcher.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, rec
 
 INITIALIZED_FILE = "initialized"
 REFUSAL_FILE = "refusal"
-"""The files in `Launch.folder` by which a rank informs its launcher."""
+"""The files in `Launch.folder` by which a rank informs its launcher. The first holds the seconds of
+the process group's timeout."""
 RANK_PID = "LASGD_RANK_PID"
 """The environment variable with the ID of the process that has called `init_process_group`. Child
 processes inherit it."""
@@ -59,6 +60,7 @@ class _ProgramHooks:
         self._launch = launch
         self._torch = torch
         self._has_stepped = False
+        self._backend: str | None = None  # which the program has asked for
         if os.environ.get("TORCHELASTIC_RUN_ID", launch.run_id) != launch.run_id:
             _refuse(launch, NESTED_LAUNCHER)
         register_optimizer_step_pre_hook(self._before_step)
@@ -69,6 +71,17 @@ class _ProgramHooks:
             replacement = functools.wraps(self._original)(functools.partial(self._initialize))
             dist.init_process_group = replacement
             dist.distributed_c10d.init_process_group = replacement
+            dist.get_backend = self._get_backend
+
+    def _get_backend(self, group: Any = None) -> Any:
+        """Calls lasgd's backend by the name of the one that it replaces, which programs check."""
+        dist = self._torch.distributed
+        backend = dist.distributed_c10d.get_backend(group)
+        if backend != "lasgd":
+            return backend
+        return dist.Backend(
+            self._backend or ("nccl" if self._torch.cuda.is_available() else "gloo")
+        )
 
     def _initialize(self, *args: Any, **kwargs: Any) -> None:
         launch = self._launch
@@ -82,14 +95,15 @@ class _ProgramHooks:
             if given != expected:
                 _refuse(launch, NESTED_LAUNCHER)
         os.environ[RANK_PID] = str(os.getpid())
-        Path(launch.folder, INITIALIZED_FILE).touch()
+        timeout = arguments.get("timeout") or dist.default_pg_timeout
+        Path(launch.folder, INITIALIZED_FILE).write_bytes(b"%f" % timeout.total_seconds())
         announce_process()
 
         if launch.relay and not dist.is_initialized():  # PyTorch refuses a second call
             from lasgd.communication.backend.initialization import BACKEND, GroupFactory
 
-            timeout = arguments.get("timeout") or dist.default_pg_timeout
-            store = GroupFactory(launch, arguments.get("backend"), timeout).store
+            self._backend = arguments.get("backend")
+            store = GroupFactory(launch, self._backend, timeout).store
             arguments = place | {"backend": BACKEND, "store": store, "timeout": timeout}
         self._original(**arguments)
 

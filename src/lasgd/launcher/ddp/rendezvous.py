@@ -92,6 +92,11 @@ LINGER_S = 3.0
 REFUSED = 2
 """The exit code for a mistake in the command or the program."""
 
+DEFAULT_TIMEOUT_S = 1800.0
+"""PyTorch's default timeout, which applies until the program has created its process group."""
+OUTAGE_S = 60.0
+"""How long a machine whose ranks have ended waits for the network to return."""
+
 LocalRanks = Annotated[int, Meta(ge=1, le=MAX_LOCAL_RANKS)]
 
 
@@ -100,7 +105,8 @@ class RunSettings(NamedTuple):
 
     machines: Count
     max_restarts: Count
-    timeout_s: Seconds
+    timeout_s: Seconds | None
+    """The user's timeout. Without one, each agent reports that of its program."""
 
 
 class Machine(NamedTuple):
@@ -131,7 +137,7 @@ class Outcome(NamedTuple):
     """Whether another attempt follows. In an agent's report, whether a restart might help."""
 
 
-_Report = tuple[RandomId, Outcome | None]
+_Report = tuple[RandomId, Outcome | None, Seconds]
 
 
 class Assignment(NamedTuple):
@@ -151,6 +157,7 @@ class Assignment(NamedTuple):
 @dataclass
 class _Attempt:
     number: int
+    timeout_s: float
     names: dict[str, str] = field(default_factory=dict)  # by agent ID, like the other fields
     machines: dict[str, Machine] = field(default_factory=dict)
     heard_s: dict[str, float] = field(default_factory=dict)  # until the agent reports its outcome
@@ -171,7 +178,7 @@ class Rendezvous:
         self.settings = settings
         self._now_s = now_s
         self._run_id = os.urandom(8).hex()
-        self._current = _Attempt(0)
+        self._current = _Attempt(0, settings.timeout_s or DEFAULT_TIMEOUT_S)
         self._attempts: dict[str, _Attempt | None] = {}  # by agent ID; None while the agent waits
         self._stop: Outcome | None = None
 
@@ -188,7 +195,7 @@ class Rendezvous:
         """Waits for the machines to learn the `outcome`, and returns the informed positions."""
         attempt = self._current
         # After a success, an outage must not make the other machines report a failure.
-        linger_s = self.settings.timeout_s if self.outcome == Outcome() else LINGER_S
+        linger_s = (self.settings.timeout_s or OUTAGE_S) if self.outcome == Outcome() else LINGER_S
         deadline_s = time.perf_counter() + linger_s
         while len(attempt.informed) < len(attempt.names) and time.perf_counter() < deadline_s:
             time.sleep(POLL_INTERVAL_S)
@@ -214,8 +221,8 @@ class Rendezvous:
         if self._stop:
             self._decide(attempt, self._stop)
         for agent, heard_s in attempt.heard_s.items():
-            if now_s - heard_s > self.settings.timeout_s:
-                self._decide(attempt, silence(attempt.names[agent], self.settings.timeout_s))
+            if now_s - heard_s > attempt.timeout_s:
+                self._decide(attempt, silence(attempt.names[agent], attempt.timeout_s))
 
     def _join(self, machine: Machine) -> Assignment | None:
         agent = machine.agent_id
@@ -232,7 +239,7 @@ class Rendezvous:
             ranks,
             attempt.names[agent],
             min(attempt.machines.values()).address,
-            self._record(agent, None),
+            self._record(agent, None, attempt.timeout_s),
         )
 
     def _add(self, attempt: _Attempt, machine: Machine) -> None:
@@ -253,10 +260,11 @@ class Rendezvous:
                 names = f"{machines[0].name} and {attempt.names[each.agent_id]}"
                 self._decide(attempt, Outcome(REFUSED, f"{names} differ in {problem}"))
 
-    def _record(self, agent: str, own: Outcome | None) -> Outcome | None:
+    def _record(self, agent: str, own: Outcome | None, timeout_s: float) -> Outcome | None:
         attempt = self._attempts.get(agent)
         if attempt is None:
             return Outcome(1, "the first machine has ended this run, and has begun another one")
+        attempt.timeout_s = self.settings.timeout_s or timeout_s
         if own is None:
             attempt.heard_s[agent] = self._now_s()
         else:
@@ -271,7 +279,7 @@ class Rendezvous:
         if attempt.outcome is None:
             restarts = outcome.restarts and attempt.number < self.settings.max_restarts
             if restarts:  # this comes first, so that `outcome` never shows a restart
-                self._current = _Attempt(attempt.number + 1)
+                self._current = _Attempt(attempt.number + 1, attempt.timeout_s)
             message = outcome.message[:MAX_TEXT_LENGTH]
             attempt.outcome = Outcome(outcome.exit_code, message, restarts)
 

@@ -19,7 +19,7 @@ from lasgd.communication.network import sockets
 from lasgd.communication.network.interfaces import LOOPBACK
 from lasgd.ddp.patching import bootstrap_variables
 from lasgd.launcher.ddp import program_hooks
-from lasgd.launcher.ddp.rendezvous import REFUSED, Assignment, Outcome
+from lasgd.launcher.ddp.rendezvous import DEFAULT_TIMEOUT_S, REFUSED, Assignment, Outcome
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.child import ChildProcess, wait_stopped
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
@@ -117,7 +117,7 @@ class WorkerGroup:
         variables |= {
             LAUNCH_VARIABLE: msgspec.json.encode(launch).decode(),
             STATE_FILE: str(self._folder / str(rank)),
-            "LASGD_DDP_TIMEOUT_S": str(launch.timeout_s),
+            "LASGD_DDP_TIMEOUT_S": str(launch.timeout_s or ""),
             "LASGD_INVITATION": "",
             "PYTHONUNBUFFERED": "1",
         }
@@ -134,6 +134,14 @@ class WorkerGroup:
     def were_independent(self) -> bool:
         """Whether there are several ranks, but no local rank has initialized a process group."""
         return len(self._hosts) > 1 and not (self._folder / program_hooks.INITIALIZED_FILE).exists()
+
+    @property
+    def timeout_s(self) -> float:
+        """The time after which a machine or a rank that does not respond counts as lost."""
+        own_s = DEFAULT_TIMEOUT_S
+        with contextlib.suppress(OSError, ValueError):  # no rank has written the file yet
+            own_s = float((self._folder / program_hooks.INITIALIZED_FILE).read_bytes())
+        return self._launch.timeout_s or own_s
 
     def poll(self) -> Outcome | None:
         """Returns the first failure, or a success once all ranks have exited, or else None."""
@@ -171,7 +179,7 @@ class WorkerGroup:
     def _find_suspended(self) -> Outcome | None:
         """Detects a suspended rank, even before the other ranks have connected to it."""
         now_s = time.perf_counter()
-        timeout_s = self._launch.timeout_s
+        timeout_s = self.timeout_s
         for rank, child in self._running.items():
             if now_s - self._active_s[rank] > SUSPENSION_CHECK_S and not _is_suspended(child.pid):
                 self._active_s[rank] = now_s

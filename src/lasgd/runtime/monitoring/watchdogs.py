@@ -56,6 +56,10 @@ class StallDetector:
         self._last_steps: dict[int, tuple[float, float]] = {}  # by rank: the count, and since when
         self._reported: set[str] = set()
 
+    def mute(self) -> None:
+        """Stops the reports. Call it before the first round."""
+        self._warn = lambda message: None
+
     def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
         """Checks the step counts in the status `table` of a round that ended at `now_s`."""
         stalled = set()

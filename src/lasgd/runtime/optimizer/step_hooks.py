@@ -21,7 +21,6 @@ WARN_AFTER_STEPS = 1000
 """This many optimizer steps on one batch suggest that the loop no longer marks its iterations."""
 
 Batch = TypeVar("Batch")
-Instance = TypeVar("Instance")
 
 
 class WriteObserver(Protocol):
@@ -275,7 +274,7 @@ def optimizer_parameters(optimizers: Iterable[Optimizer]) -> list[Tensor]:
     return parameters
 
 
-def find_instances(kind: type[Instance]) -> list[Instance]:
+def find_instances(kind: type | tuple[type, ...]) -> list[Any]:
     """Returns all objects of this process that are instances of `kind`."""
     # `isinstance` would wake lazy proxies.
     return [each for each in gc.get_objects() if issubclass(type(each), kind)]

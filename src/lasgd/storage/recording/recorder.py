@@ -49,7 +49,32 @@ REPORT_TIMEOUT_S = 700.0
 checkpoint."""
 
 
-class Recorder(RuntimeComponent):
+class ProgressRecorder(RuntimeComponent):
+    """Writes the live statistics of any kind of run to its folder."""
+
+    def __init__(self, folder: str | os.PathLike[str]):
+        self.folder = Path(folder)
+        self._notes: list[str] = []
+        self._progress = ProgressWriter(self.folder)
+
+    def register(self, rank: int, run_id: str, settings: Mapping[str, Any]) -> None:
+        """Locks the folder. Raises ConfigurationError if it is in use, or has other contents."""
+        self._settings = dict(settings)
+        self._registration = RankFolderLock(self.folder, rank, run_id)
+
+    def add(self, entry: LogEntry) -> None:
+        """Writes the latest statistics. Raises OSError or LasgdError."""
+        line = asdict(entry.stats) | {"logged": entry.logged}
+        title = f"{self._settings['algorithm']}: {self._settings['model']}"
+        details = {name: line.pop(name) for name in ("ranks", "summary") if name in line}
+        self._progress.write(line, title=title, notes=self._notes, **details)
+
+    def release(self) -> None:
+        """Releases this rank's locks on the run folder. Calling it twice is harmless."""
+        self._registration.close()
+
+
+class Recorder(ProgressRecorder):
     """Records a run in a folder that `lasgd watch` can read.
 
     `lasgd.attach(run="runs/a")` creates a recorder and also saves checkpoints, whereas
@@ -66,10 +91,8 @@ class Recorder(RuntimeComponent):
     def __init__(self, folder: str | os.PathLike[str]):
         if not isinstance(folder, str | os.PathLike) or not str(folder):
             raise ConfigurationError(f"run should be the path of a folder, got {folder!r}")
-        self.folder = Path(folder)
-        self._notes: list[str] = []
+        super().__init__(folder)
         self._compute_s = 0.0
-        self._progress = ProgressWriter(self.folder)
         self._has_written_record = False
         self._is_complete = False
         # The logging thread and the training thread both write to the folder.
@@ -96,8 +119,7 @@ class Recorder(RuntimeComponent):
         another run or contains files that must not be overwritten.
         """
         self._group = group
-        self._settings = dict(settings)
-        self._registration = RankFolderLock(self.folder, rank, run_id)
+        self.register(rank, run_id, settings)
 
     def bind(self, runtime: RankRuntime) -> None:
         """Subscribes to the metrics and the timeline events of `runtime`."""
@@ -139,10 +161,7 @@ class Recorder(RuntimeComponent):
                 if self._has_written_record and point["samples"] >= entry.stats.samples:
                     final = EvalResult(top1=point["top1"], top5=None, loss=point["loss"])
                     update_run(self.folder, final=final)
-            line = asdict(entry.stats) | {"logged": entry.logged}
-            title = f"{self._settings['algorithm']}: {self._settings['model']}"
-            ranks = line.pop("ranks")
-            self._progress.write(line, title=title, ranks=ranks, notes=self._notes)
+            super().add(entry)
 
     def _discard_earlier_attempt(self) -> None:
         """Removes the lines that were written after the checkpoint from which this run resumed."""
@@ -214,10 +233,6 @@ class Recorder(RuntimeComponent):
         )
         record.error = reason
         self._write_results(record, [Timeline.from_bytes(self._serialize_timeline())])
-
-    def release(self) -> None:
-        """Releases this rank's locks on the run folder. Calling it twice is harmless."""
-        self._registration.close()
 
     def _report(self) -> RankReport:
         runtime = self._runtime

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
 from lasgd.common.errors import ConfigurationError, LasgdError, unknown_name_error
 from lasgd.common.extras import require
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
-from lasgd.runtime.training_loop import Leadership
 
 
 @runtime_checkable
@@ -73,11 +72,12 @@ class WandbTracker:
             self._run = wandb.init(
                 dir=folder, project=project, name=folder.name, config=dict(settings)
             )
-        self._run.define_metric("*", step_metric="samples")
+        self._axis = settings.get("axis", "samples")
+        self._run.define_metric("*", step_metric=self._axis)
 
     def log(self, metrics: Mapping[str, float], samples: int) -> None:
         """Logs the metrics with the number of samples as the x-axis."""
-        self._run.log({**metrics, "samples": samples})
+        self._run.log({**metrics, self._axis: samples})
 
     def close(self) -> None:
         """Finishes the W&B run if this tracker has created it, and waits for pending uploads."""
@@ -117,25 +117,25 @@ class TrackerSink:
     def __init__(
         self,
         spec: str | Tracker,
-        leadership: Leadership,
+        preceding_ranks: Callable[[], Sequence[int]],
         folder: Path | None,
         settings: Mapping[str, Any],
     ):
         self._spec = spec
-        self._leadership = leadership
+        self._preceding_ranks = preceding_ranks
         self._settings = settings
         if folder is None:
             folder = Path("runs", f"{settings['model']}-{time.strftime('%Y%m%d-%H%M%S')}")
         self._folder = folder
         self._is_closed = False
         self._tracker: Tracker | None = None
-        if not leadership.preceding_ranks():
+        if not preceding_ranks():
             self._tracker = self._open()
 
     def add(self, entry: LogEntry) -> None:
         """Logs the run's statistics and the user's metrics, if this rank is the leader."""
         # In an elastic run, the leader can change between any two entries.
-        if self._leadership.preceding_ranks():
+        if self._preceding_ranks():
             self._close_tracker()
             return
         if self._is_closed:

@@ -1,0 +1,71 @@
+"""Records a DDP run in the folder LASGD_RUN, and logs it to the trackers in LASGD_TRACKERS."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+from typing import Any
+
+from lasgd.common.errors import LasgdError
+from lasgd.core.status.rank_counters import RankCounters
+from lasgd.ddp.monitor import Monitor
+from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
+from lasgd.storage.recording.recorder import ProgressRecorder
+from lasgd.storage.recording.trackers import TrackerSink, check_trackers
+from lasgd.storage.run_folder.records import RunRecord, Status, environment, write_run
+
+
+class DdpRecorder(ProgressRecorder):
+    """Writes the statistics of rank 0 once a second, on a background thread.
+
+    It never raises an error. The first problem causes a warning.
+    """
+
+    def __init__(self, folder: str, monitor: Monitor, model: str, world_size: int):
+        super().__init__(folder)
+        self._monitor = monitor
+        self._notes = monitor.notes
+        self._world_size = world_size
+        self._has_warned = False
+        self._logger: MetricsLogger | None = None
+        settings = {"algorithm": "lasgd", "model": model, "axis": "steps"}
+        stats: Any = monitor.stats
+        logger = MetricsLogger(RankCounters(1), stats, int, self._warn_once)
+        try:
+            self.register(0, str(os.getpid()), settings)
+            self._logger = logger
+            logger.add_sink(self)
+            default = "tensorboard" if importlib.util.find_spec("tensorboard") else ""
+            for name in filter(None, os.environ.get("LASGD_TRACKERS", default).split(",")):
+                check_trackers([name])
+                logger.add_sink(TrackerSink(name, list, self.folder, settings))
+        except LasgdError as error:
+            self._warn_once(f"{str(error).rstrip('.')}. Training continues")
+        logger.start()
+
+    def write_result(self, status: Status, error: str) -> None:
+        """Writes the last statistics and run.json, and releases the folder."""
+        if self._logger is None:
+            return
+        self._logger.close()
+        self._logger.wait_closed(0.0)
+        record = RunRecord(
+            status=status,
+            algorithm="lasgd",
+            settings=self._settings,
+            environment=environment(),
+            world_size=self._world_size,
+            wall_s=self._monitor.totals.elapsed_s,
+            error=error or None,
+            notes=self._notes,
+        )
+        try:
+            write_run(self.folder, record)
+        except LasgdError as failure:
+            self._warn_once(str(failure))
+        self.release()
+
+    def _warn_once(self, message: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._monitor.say(f"the run cannot be recorded completely: {message}")

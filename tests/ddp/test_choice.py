@@ -1,0 +1,116 @@
+"""The choice between exact DDP and averaging, on simulated passes."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Callable, Sequence
+
+import pytest
+
+from lasgd.common.errors import InternalError
+from lasgd.ddp.choice import TRANSITIONS, Choice, Event, State
+from lasgd.ddp.timing import PassTimes
+
+COST_S = 0.002
+
+
+def find_switches(
+    compute_s: Callable[[int], Sequence[float]],
+    all_reduce_s: Callable[[int], float],
+    overhead_s: float = COST_S,
+    passes: int = 2000,
+) -> list[int]:
+    """Returns the passes after which a run switches, given the time that each rank computes."""
+    choice = Choice()
+    switches = []
+    for index in range(passes):
+        own_s = compute_s(index)
+        was_averaging = choice.is_averaging
+        if was_averaging:
+            times = [PassTimes(each + overhead_s, 0.0, "averaged") for each in own_s]
+        else:
+            duration_s = max(own_s) + all_reduce_s(index)
+            times = [PassTimes(duration_s, duration_s - each, "exact") for each in own_s]
+        choice.add_pass(times, COST_S)
+        if event := choice.next_event(is_forced=False):
+            choice.move(event)
+        if choice.state is State.CHECKING:
+            choice.move(Event.SUITABLE)
+        if choice.is_averaging != was_averaging:
+            switches.append(index)
+    return switches
+
+
+def equal(step_s: float) -> Callable[[int], Sequence[float]]:
+    return lambda _: [step_s, step_s]
+
+
+@pytest.mark.parametrize("step_s", [0.03, 0.3, 30.0])
+def test_averaging_begins_after_two_passes_on_a_slow_link_and_never_on_a_fast_one(step_s):
+    assert find_switches(equal(step_s), lambda _: 10 * step_s) == [1]
+    assert find_switches(equal(step_s), lambda _: step_s / 10) == []
+
+
+@pytest.mark.parametrize("step_s", [0.03, 0.3, 30.0])
+def test_averaging_begins_within_30_passes_when_the_link_becomes_ten_times_slower(step_s):
+    (switch,) = find_switches(equal(step_s), lambda index: step_s * (0.06, 0.6)[index >= 500])
+    assert 500 < switch < 530
+
+
+def test_a_slow_first_epoch_does_not_delay_averaging():
+    (switch,) = find_switches(lambda index: [(5.0, 0.03)[index >= 100]] * 2, lambda _: 0.12)
+    assert 100 < switch < 110
+
+
+def test_a_slow_rank_and_pauses_and_outages_are_no_reason_to_average():
+    assert not find_switches(lambda _: [0.03, 0.09], lambda _: 0.001)
+    assert not find_switches(lambda index: [0.03, 0.03 + 60 * (index % 50 == 0)], lambda _: 0.001)
+    assert not find_switches(equal(0.03), lambda index: 10.0 * (index % 100 == 0))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_ranks_that_wait_for_each_other_in_turn_are_averaged_for_good(seed):
+    generator = random.Random(seed)
+    switches = find_switches(lambda _: generator.choices([0.03, 0.15], [85, 15], k=2), lambda _: 0)
+    assert len(switches) == 1
+
+
+def test_averaging_that_is_no_faster_ends_and_begins_again_only_for_longer_waits():
+    assert find_switches(equal(0.1), lambda _: 0.1, overhead_s=0.1) == [3, 35]
+    switches = find_switches(equal(0.1), lambda index: (0.1, 1.0)[index >= 500], overhead_s=0.1)
+    assert switches == [3, 35, 501]
+
+
+def test_each_fallback_and_each_obstacle_makes_the_next_attempt_later():
+    for answers in ([Event.OBSTACLE], [Event.SUITABLE, Event.OBSTACLE]):
+        choice = Choice()
+        attempts = []
+        for index in range(1000):
+            if choice.next_event(is_forced=True):
+                attempts.append(index)
+                for event in (Event.WAITS, *answers):
+                    choice.move(event)
+        gaps = [later - earlier for earlier, later in itertools.pairwise(attempts)]
+        assert len(gaps) > 5 and all(b == 2 * a for a, b in itertools.pairwise(gaps))
+        choice.move(Event.CHANGE)
+        assert choice.next_event(is_forced=True) is Event.WAITS
+
+
+def test_the_first_all_reduce_is_skipped_only_if_it_is_long_and_cannot_be_hidden():
+    for all_reduce_s, forward_s, expected in [(10, 1, True), (10, 4, False), (0.5, 0.01, False)]:
+        choice = Choice()
+        choice.add_estimate(all_reduce_s, forward_s)
+        assert (choice.next_event(is_forced=False) is Event.WAITS) == expected
+
+
+def test_every_state_can_lead_to_averaging_and_an_illegal_event_changes_nothing():
+    for start in State:
+        reached = {start}
+        for _ in State:
+            reached |= {target for state in reached for target in TRANSITIONS[state].values()}
+        assert reached == set(State)
+    choice = Choice()
+    with pytest.raises(InternalError, match="faster in the state exact"):
+        choice.move(Event.FASTER)
+    assert choice.state is State.EXACT
