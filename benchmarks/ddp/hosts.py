@@ -82,10 +82,12 @@ def run_on_hosts(
     link: Link = UNLIMITED,
     layout: tuple[int, int] = (2, 1),
     variables: Mapping[str, str] | None = None,
+    uses_torchrun: bool = True,
 ) -> Outcome:
     """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each.
 
-    The method "run" uses `lasgd run` on `links_with_nat`, and the others use torchrun.
+    The method "run" uses `lasgd run` on `links_with_nat`, and the others use torchrun. Without
+    `uses_torchrun`, each host has one rank, which starts sooner.
     """
     hosts, local_ranks = layout
     cores = sorted(os.sched_getaffinity(0))
@@ -100,12 +102,15 @@ def run_on_hosts(
             words.append(sys.executable)
             if method == "run":
                 words += [*lasgd_run(network, host), "--ranks", local_ranks]
-            elif layout != (1, 1):
+            elif uses_torchrun and layout != (1, 1):
                 words += ["-m", "torch.distributed.run", "--nnodes", hosts, "--node-rank", host]
                 words += ["--nproc-per-node", local_ranks, "--master-addr", network.rank_address(0)]
             words += [PROGRAMS / "timed.py", method, *command]
             environment = {**os.environ, **network.environment(host), **(variables or {})}
             environment.update(SECRET, OMP_NUM_THREADS="1", PYTHONDONTWRITEBYTECODE="")
+            if method != "run" and not uses_torchrun:
+                environment.update(RANK=str(host), WORLD_SIZE=str(hosts), LOCAL_RANK="0")
+                environment.update(MASTER_ADDR=network.rank_address(0), MASTER_PORT=str(PORT))
             log = cleanup.enter_context((own_folder / "log").open("w"))
             process = subprocess.Popen(
                 list(map(str, words)), cwd=own_folder, env=environment, stdout=log, stderr=log

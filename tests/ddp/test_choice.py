@@ -10,7 +10,7 @@ import pytest
 
 from lasgd.common.errors import InternalError
 from lasgd.ddp.choice import TRANSITIONS, Choice, Event, State
-from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.timing import IterationTimes
 
 COST_S = 0.002
 
@@ -28,11 +28,11 @@ def find_switches(
         own_s = compute_s(index)
         was_averaging = choice.is_averaging
         if was_averaging:
-            times = [PassTimes(each + overhead_s, 0.0, "averaged") for each in own_s]
+            times = [IterationTimes(each + overhead_s, 0.0, "averaged") for each in own_s]
         else:
             duration_s = max(own_s) + all_reduce_s(index)
-            times = [PassTimes(duration_s, duration_s - each, "exact") for each in own_s]
-        choice.add_pass(times, COST_S)
+            times = [IterationTimes(duration_s, duration_s - each, "exact") for each in own_s]
+        choice.add_iteration(times, COST_S)
         if event := choice.next_event(is_forced=False):
             choice.move(event)
         if choice.state is State.CHECKING:

@@ -16,7 +16,7 @@ from lasgd.core.status.health import PersistenceTest
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
 from lasgd.ddp.monitor import Monitor
 from lasgd.ddp.optimizers import StepRates
-from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.timing import IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
 
 
@@ -74,8 +74,8 @@ def test_different_checkpoints_are_recognized(first, second, differ):
 def describe_run(computed_s: np.ndarray) -> str:
     monitor = Monitor([[rank] for rank in range(computed_s.shape[1])], is_speaker=False)
     for row in computed_s:
-        monitor.add_times([PassTimes(row.max(), row.max() - own, "exact") for own in row])
-    return monitor.describe_run(0.0)
+        monitor.add_times([IterationTimes(row.max(), row.max() - own, "exact") for own in row])
+    return monitor.describe_run()
 
 
 @pytest.mark.parametrize("ranks", [2, 8])

@@ -26,7 +26,7 @@ from torch.nn.parallel import DistributedDataParallel
 import lasgd
 from lasgd.ddp import lockstep
 from lasgd.ddp.handshake import AllReduceCost, Handshake
-from lasgd.ddp.timing import PassTimer, PassTimes
+from lasgd.ddp.timing import IterationTimer, IterationTimes
 from lasgd.ddp.wrapper import TorchDDP
 from lasgd.runtime.membership.broadcast import digest
 
@@ -665,19 +665,19 @@ def link_cost():
     return AllReduceCost(1e-4, float(os.environ["LINK_BYTES_PER_S"]))
 
 
-def with_waits_for_the_link(timer, kind, end_pass=PassTimer.end_pass):
+def with_waits_for_the_link(timer, kind, end_iteration=IterationTimer.end_iteration):
     sizes = [each.gradient_bytes for each in coordinator()._reductions]
-    wait_s = link_cost().duration_s(max(sizes, default=0))
+    wait_s = link_cost().duration_s(sum(sizes))
     return [
-        PassTimes(STEP_S + wait_s, wait_s, "exact") if times.kind == "exact" else times
-        for times in end_pass(timer, kind)
+        IterationTimes(STEP_S + wait_s, wait_s, "exact") if times.kind == "exact" else times
+        for times in end_iteration(timer, kind)
     ]
 
 
 if __name__ == "__main__":
     if "LINK_BYTES_PER_S" in os.environ:
         Handshake.wait_cost = lambda handshake: link_cost()
-        PassTimer.end_pass = with_waits_for_the_link
+        IterationTimer.end_iteration = with_waits_for_the_link
     dist.init_process_group(
         "gloo", os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
     )

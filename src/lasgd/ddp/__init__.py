@@ -12,7 +12,7 @@
     lockstep      limits how far a rank may run ahead, and detects ranks that differ or are lost
     handshake     compares the ranks and measures the link, in the wrapper's constructor
     machines      groups the ranks into nodes, and opens lasgd's connections between them
-    timing        measures how long each pass takes and waits
+    timing        measures how long each iteration takes and waits
     optimizers    finds and watches the program's optimizers, and resets them when averaging ends
     unlike_data   detects ranks whose data has different distributions
     unaveraged    watches the buffers, and the parameters that have no optimizer

@@ -1,4 +1,4 @@
-"""Chooses between exact DDP and averaging from the measured passes, without any I/O.
+"""Chooses between exact DDP and averaging from the measured waits, without any I/O.
 
 All ranks feed it the same measurements at the same pass, so they all choose the same.
 docs/design/0101-measured-choice.md has the reasons.
@@ -14,15 +14,15 @@ from statistics import fmean, pvariance
 
 from lasgd.common.errors import InternalError
 from lasgd.ddp.lockstep import LEAD
-from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.timing import IterationTimes
 
 MIN_SHARE = 0.1
 """Averaging is tried if it would save this share of the time, which is about the statistical
 efficiency that it loses on eight machines (docs/results/census.md). It is given up below half."""
 MIN_EVIDENCE_S = 0.25
 """The time that averaging must have been able to save beyond MIN_SHARE, if steps are shorter."""
-TRIAL_PASSES = 32
-"""The averaged passes that are compared with the exact passes before them."""
+TRIAL_ITERATIONS = 32
+"""The averaged iterations that are compared with the exact iterations before them."""
 FIRST_PASS_S = 1.0
 FIRST_PASS_FACTOR = 6
 """Averaging begins without any exact pass if the link's probe predicts an all-reduce of more than
@@ -34,7 +34,7 @@ class State(StrEnum):
 
     EXACT = auto()  # while the waits are measured
     CHECKING = auto()  # whether the program can be averaged, within one pass
-    TRIAL = auto()  # averaging, while the passes are compared with the exact passes
+    TRIAL = auto()  # averaging, while the iterations are compared with the exact ones
     AVERAGING = auto()
     UNLIKE_DATA = auto()  # exact, while the gradients of the ranks are compared
     FIXED = auto()  # exact, and the ranks no longer compare anything
@@ -87,13 +87,15 @@ class Choice:
         self.fallbacks = 0
         """How often averaging has ended. Each time doubles the evidence that it needs to begin."""
         self.wait_s = 0.0
-        """The part of an exact pass that an averaged pass does not wait."""
+        """The part of an exact iteration that an averaged one does not wait."""
         self._next_pause = 1
         self._pause = 0  # the passes until the program may be checked again
         self._measured_cost_s = 0.0  # of averaging, if a trial has failed
         self._leads_s: list[float] = []
         self._evidence = 0.0  # as a share of the evidence that is needed
-        self._exact: deque[tuple[float, float]] = deque(maxlen=TRIAL_PASSES)  # duration and wait
+        self._exact: deque[tuple[float, float]] = deque(
+            maxlen=TRIAL_ITERATIONS
+        )  # duration and wait
         self._averaged_s: list[float] = []
 
     @property
@@ -131,15 +133,15 @@ class Choice:
             self.wait_s = all_reduce_s
             self._evidence = 1.0
 
-    def add_pass(self, times: Sequence[PassTimes], cost_s: float) -> None:
-        """Adds one pass of all nodes. `cost_s` is the time that averaging is expected to add."""
+    def add_iteration(self, times: Sequence[IterationTimes], cost_s: float) -> None:
+        """Adds one iteration of all nodes. Averaging is expected to add `cost_s` to it."""
         duration_s = fmean(each.duration_s for each in times)
         if times[0].kind == "exact" and not self.is_averaging:
             self._add_exact(times, duration_s, max(cost_s, self._measured_cost_s))
         elif times[0].kind == "averaged" and self.state is State.TRIAL:
             self._averaged_s.append(duration_s)
 
-    def _add_exact(self, times: Sequence[PassTimes], duration_s: float, cost_s: float) -> None:
+    def _add_exact(self, times: Sequence[IterationTimes], duration_s: float, cost_s: float) -> None:
         # Without the all-reduce, a rank would get ahead by the time that it waits, up to LEAD
         # passes. The run gains only what all ranks gain, so a rank that is always slow gives none.
         compute_s = max(0.0, min(each.duration_s - each.wait_s for each in times))
@@ -149,10 +151,10 @@ class Choice:
         self._leads_s = [min(lead_s - gain_s, LEAD * compute_s) for lead_s in leads_s]
 
         # A cumulative sum test (E. S. Page, 1954) finds large waits soon, and small ones later.
-        # One pass gives at most half of the evidence, because it may have met an outage.
+        # One iteration gives at most half of the evidence, because it may have met an outage.
         needed_s = max(MIN_EVIDENCE_S, compute_s) * 2**self.fallbacks
         evidence = (gain_s - cost_s - MIN_SHARE * duration_s) / needed_s
-        if self._evidence:  # the first pass of a series is untypical: DDP's first overlaps nothing
+        if self._evidence:  # the first of a series is untypical: DDP's first overlaps nothing
             self._exact.append((duration_s, gain_s))
             self.wait_s = fmean(wait_s for _, wait_s in self._exact)
         else:
@@ -164,12 +166,12 @@ class Choice:
         self._pause -= 1
         if self.state is State.EXACT and self._pause <= 0 and (is_forced or self._evidence == 1):
             return Event.WAITS
-        if self.state is State.TRIAL and len(self._averaged_s) >= TRIAL_PASSES:
+        if self.state is State.TRIAL and len(self._averaged_s) >= TRIAL_ITERATIONS:
             return Event.FASTER if is_forced or self._may_be_faster() else Event.NO_FASTER
         return None
 
     def _may_be_faster(self) -> bool:
-        """Returns False only if noise and pauses cannot explain why averaged passes were slow."""
+        """Returns False only if noise and pauses cannot explain why averaging was slow."""
         if not self._exact:
             return True
         exact_s = [duration_s for duration_s, _ in self._exact]

@@ -26,7 +26,7 @@ from lasgd.ddp.monitor import Monitor
 from lasgd.ddp.notices import format_duration
 from lasgd.ddp.optimizers import OptimizerWatch
 from lasgd.ddp.reduction import Reduction
-from lasgd.ddp.timing import Kind, PassTimer, PassTimes
+from lasgd.ddp.timing import IterationTimer, IterationTimes, Kind
 from lasgd.ddp.unlike_data import GradientComparison
 from lasgd.runtime.membership.broadcast import digest
 
@@ -66,15 +66,15 @@ class Coordinator:
     def __init__(self, cluster: Cluster, timeout_s: float):
         self.cluster = cluster
         self.monitor = Monitor(cluster.nodes, cluster.is_first_on_machine)
-        self.timer: PassTimer | None = None
+        self.timer: IterationTimer | None = None
         self.gradients: GradientComparison | None = None
         self.has_scaler = False
         """Whether the program has a GradScaler on any rank."""
         self._say = self.monitor.say
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s)
         self._choice = Choice()
-        self._times = Collator[PassTimes](cluster.leaders)
-        self._kind: Kind = "exact"  # of the current pass
+        self._times = Collator[IterationTimes](cluster.leaders)
+        self._kind: Kind = "exact"  # of the current iteration
         self._passes = 0  # of the current training
         self._has_new_pass = False
         self._has_explained = False
@@ -134,20 +134,18 @@ class Coordinator:
 
             model = type(reduction.module).__name__
             self._recorder = DdpRecorder(folder, self.monitor, model, dist.get_world_size())
-        self.timer = PassTimer(reduction.parameters[0].device)
+        self.timer = IterationTimer(reduction.parameters[0].device)
         self.monitor.start_clock()
 
-    def wait_pass(self, reduction: Reduction, timer: PassTimer) -> None:
+    def wait_pass(self, reduction: Reduction, timer: IterationTimer) -> None:
         """Compares the ranks at a pass, and switches between exact DDP and averaging if needed.
 
         Collective, but while averaging, a rank may be up to LEAD passes ahead. Raises PeerError.
         """
-        times = timer.end_pass(self._kind)
-        self.monitor.totals.waited_s += sum(each.wait_s for each in times)
+        times = self._end_iteration(timer) if timer.begins_iteration(id(reduction)) else []
         self._passes += 1
         self._has_new_pass = True
         self._optimizers.passes += 1
-        self._kind = "averaged" if self._engine else "exact"
         if self._choice.state is State.FIXED:
             return
 
@@ -164,8 +162,15 @@ class Coordinator:
             self._reductions.append(reduction)
             self._move(Event.CHANGE)
         self._wait_chosen(reduction)
-        if reduction.node_group:
-            self.monitor.totals.saved_s += max(0.0, self._choice.wait_s - self._cost_s)
+
+    def _end_iteration(self, timer: IterationTimer) -> list[IterationTimes]:
+        """Returns the times of the iterations that are known by now, and begins the next."""
+        times = timer.end_iteration(self._kind)
+        self.monitor.totals.waited_s += sum(each.wait_s for each in times)
+        if self._engine:
+            self.monitor.add_saving(self._choice.wait_s, self._cost_s)
+        self._kind = "averaged" if self._engine else "exact"
+        return times
 
     def _on_step(self, steps: int) -> None:
         """Counts a step of an optimizer that has now taken `steps`."""
@@ -177,7 +182,7 @@ class Coordinator:
         elif steps == BYPASSED_STEPS and not self._passes:
             self._say(BYPASSED)
 
-    def _status(self, times: list[PassTimes], reduction: Reduction) -> Status:
+    def _status(self, times: list[IterationTimes], reduction: Reduction) -> Status:
         status = self._optimizers.pop_status()._replace(times=times)
         if reduction.mode == "exact":
             status = status._replace(resumed=None)
@@ -187,13 +192,13 @@ class Coordinator:
 
     def _add_times(self, statuses: Mapping[int, Status]) -> None:
         for times in self._times.add({rank: each.times for rank, each in statuses.items()}):
-            self._choice.add_pass(times, self._cost_s)
+            self._choice.add_iteration(times, self._cost_s)
             if times[0].kind != "switch":
                 self.monitor.add_times(times)
 
     @property
     def _cost_s(self) -> float:
-        return max((each.averaging_cost_s for each in self._reductions), default=0.0)
+        return sum(each.averaging_cost_s for each in self._reductions)
 
     def _wait_flushed(self, timeout_s: float | None = None) -> None:
         """Waits for all statuses so far, of which only the times concern a new engine."""
@@ -269,7 +274,8 @@ class Coordinator:
             self._move(Event.FIRST_PASS)
             own_s = time.perf_counter() - reduction.first_forward_s
             forward_s = max(self.cluster.wait_gathered("the forward pass", own_s, float))
-            all_reduce_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
+            n_bytes = sum(each.gradient_bytes for each in self._reductions)
+            all_reduce_s = self.cluster.cost.duration_s(n_bytes)
             self._choice.add_estimate(all_reduce_s, forward_s + self._cost_s)
         reduction.first_forward_s = 0.0
 
@@ -314,7 +320,7 @@ class Coordinator:
             self._move(Event.OBSTACLE, "" if must_wait else check.obstacle)
             return
 
-        reason = f"DDP waits about {format_duration(self._choice.wait_s)} in each backward pass"
+        reason = f"DDP waits about {format_duration(self._choice.wait_s)} in each iteration"
         if is_forced:
             reason = 'the mode is "averaging"'
         if self._passes > SETTLED_PASSES:  # the link may have changed
@@ -351,13 +357,15 @@ class Coordinator:
         Raises PeerError.
         """
         self._optimizers.close()
+        if self._recorder:
+            self._recorder.stop_logging()  # while the statistics are still those of the training
         try:
             self.wait_reached(Status("end", failure), END_WAIT_S)
         finally:
             self._choice.move(Event.NEVER)
             self._lockstep.close()
             if self.monitor.totals.steps:
-                self._say(self.monitor.describe_run(self._choice.wait_s))
+                self._say(self.monitor.describe_run())
             if self._recorder:
                 failure = self._lockstep.failure or failure
                 status = "interrupted" if "Ctrl-C" in failure else "failed"

@@ -22,10 +22,11 @@ COLLECTIVE_BYTES = 500
 """The bytes that a small collective sends per other rank, including the headers of its packets."""
 
 PROBE_INTERVAL_S = 30.0
-PROBE_STEPS = 32
-PROBE_SHARE = 4.0
-"""The limit would hide that the link has become faster. So after each PROBE_INTERVAL_S, the rounds
-may exceed the measured bandwidth by this factor, for enough steps to adapt their format."""
+PROBE_STEPS = 64
+PROBE_SHARE = 16.0
+"""The limit would hide that the link has become faster. So the rounds may exceed the measured
+bandwidth by this factor for PROBE_STEPS, in which they adapt their format. That happens after at
+least PROBE_INTERVAL_S, and in at most a quarter of the steps."""
 
 
 class LinkShare:
@@ -34,24 +35,26 @@ class LinkShare:
     def __init__(self, cluster: Cluster, peers: Peers):
         self._cluster = cluster
         self._peers = peers
-        self._begin_s = self._updated_s = time.perf_counter()
+        self._begin_s = self._probed_s = time.perf_counter()
         self._earlier = count_default_collectives()
-        self._probe: tuple[int, int] | None = None  # the steps and the bytes when it began
+        self._probe_bytes: int | None = None  # the bytes that had been sent when a probe began
 
     def add_step(self, steps: int, sent_bytes: int) -> bool:
         """Adapts the limit if that is due. Returns whether the link is faster than was measured."""
         if self._cluster.is_fast:
             return False
-        elapsed_s = time.perf_counter() - self._updated_s
-        if self._probe:
-            first_step, first_bytes = self._probe
-            if steps >= first_step + PROBE_STEPS:
-                self._probe = None
-                self.update()
-                return (sent_bytes - first_bytes) / elapsed_s > 1.5 * self._bytes_per_s
-        elif elapsed_s > PROBE_INTERVAL_S:
-            self._probe = steps, sent_bytes
+        elapsed_s = time.perf_counter() - self._probed_s
+        phase = steps % (4 * PROBE_STEPS)
+        if phase == 0 and elapsed_s > PROBE_INTERVAL_S:
+            self._probe_bytes = sent_bytes
+            self._probed_s += elapsed_s
             self._limit(PROBE_SHARE)
+        elif phase == PROBE_STEPS and self._probe_bytes is not None:
+            bytes_per_s = (sent_bytes - self._probe_bytes) / elapsed_s
+            self._probe_bytes = None
+            self.update()
+            # A rate limiter passes bursts, so an unchanged link may seem somewhat faster.
+            return bytes_per_s > 1.5 * self._bytes_per_s
         elif steps.bit_count() == 1:  # after 1, 2, 4, ... steps
             self.update()
         return False
@@ -79,4 +82,3 @@ class LinkShare:
         limit = share * self._bytes_per_s / (len(self._cluster.nodes) - 1)
         limit_sending_rate(addresses, min(limit, 2**31 - 1))
         self._peers.messenger.max_relayed_bytes_per_s = limit
-        self._updated_s = time.perf_counter()

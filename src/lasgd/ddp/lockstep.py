@@ -24,7 +24,7 @@ from lasgd.common.torch_distributed import count_default_collectives, group_time
 from lasgd.communication.network.messenger import KEEPALIVE_S
 from lasgd.communication.transport.peers import Peers
 from lasgd.ddp.notices import report
-from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.timing import IterationTimes
 
 LEAD = 6
 """The number of passes by which a rank may be ahead of the slowest one."""
@@ -72,7 +72,7 @@ class Status(NamedTuple):
     has_changed: bool = False
     """Whether a new optimizer has stepped, or one with new parameters."""
     resumed: Resumed | None = None
-    times: Sequence[PassTimes] = ()
+    times: Sequence[IterationTimes] = ()
     signs: Sequence[Signs] = ()
     buffers: Sequence[Checksums] = ()
     is_link_faster: bool = False

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 from lasgd.ddp.engine import Engine
 from lasgd.ddp.notices import format_duration, report
-from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.timing import IterationTimes
 
 REPORT_INTERVAL_S = 300.0
 RECENT_STEPS = 20
@@ -65,9 +65,10 @@ class Monitor:
         self._is_speaker = is_speaker
         self._begin_s = self._reported_s = 0.0
         self._recent_s: deque[float] = deque(maxlen=RECENT_STEPS + 1)
-        self._passes = 0
+        self._iterations = self._averaged_iterations = 0
+        self._wait_s = 0.0  # the mean wait of DDP in the iterations that were averaged
         self._ranks = [{"rank": node[0], "computed_s": 0.0, "waited_s": 0.0} for node in nodes]
-        self._squares = [0.0] * len(nodes)  # of each node's excess over the others in each pass
+        self._squares = [0.0] * len(nodes)  # of each node's excess over the others per iteration
 
     def say(self, message: str) -> None:
         """Prints a line, unless it is the previous one."""
@@ -80,15 +81,21 @@ class Monitor:
         self._begin_s = self._reported_s = time.perf_counter()
         self._recent_s.append(self._begin_s)
 
-    def add_times(self, times: Sequence[PassTimes]) -> None:
-        """Adds one pass of all nodes."""
+    def add_times(self, times: Sequence[IterationTimes]) -> None:
+        """Adds one iteration of all nodes."""
         computed_s = [each.duration_s - each.wait_s for each in times]
         total_s = sum(computed_s)
-        self._passes += 1
+        self._iterations += 1
         for index, own_s in enumerate(computed_s):
             self._ranks[index]["computed_s"] += own_s
             self._ranks[index]["waited_s"] += times[index].wait_s
             self._squares[index] += (own_s - (total_s - own_s) / (len(times) - 1)) ** 2
+
+    def add_saving(self, wait_s: float, cost_s: float) -> None:
+        """Counts an averaged iteration, which has cost `cost_s` in place of DDP's `wait_s`."""
+        self._averaged_iterations += 1
+        self._wait_s += (wait_s - self._wait_s) / self._averaged_iterations
+        self.totals.saved_s += max(0.0, wait_s - cost_s)
 
     def add_step(self) -> None:
         """Counts a step, and prints the statistics if that is due."""
@@ -122,14 +129,14 @@ class Monitor:
         )
         return stats
 
-    def describe_run(self, wait_s: float) -> str:
-        """Returns the last line. `wait_s` is the time that an averaged pass does not wait."""
+    def describe_run(self) -> str:
+        """Returns the last line."""
         totals = self.totals
         line = f"{totals.steps:,} steps took {format_duration(totals.elapsed_s)}"
         if totals.saved_s:
             line += (
                 f" instead of about {format_duration(totals.elapsed_s + totals.saved_s)}, because "
-                f"DDP waits about {format_duration(wait_s)} in each backward pass"
+                f"DDP waits about {format_duration(self._wait_s)} in each iteration"
             )
         if totals.averaged_steps:
             line += f". {totals.averaged_steps:,} were averaged in the background."
@@ -149,5 +156,5 @@ class Monitor:
         leader, *followers = self._nodes[index]
         return (
             f" {'The machine of rank' if followers else 'Rank'} {leader} was slower than the "
-            f"others, by {format_duration(excess_s / self._passes)} per backward pass."
+            f"others, by {format_duration(excess_s / self._iterations)} per iteration."
         )

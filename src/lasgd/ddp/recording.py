@@ -43,12 +43,16 @@ class DdpRecorder(ProgressRecorder):
             self._warn_once(f"{str(error).rstrip('.')}. Training continues")
         logger.start()
 
+    def stop_logging(self) -> None:
+        """Writes the last statistics, and closes the trackers."""
+        if self._logger is not None:
+            self._logger.close()
+            self._logger.wait_closed(0.0)
+
     def write_result(self, status: Status, error: str) -> None:
-        """Writes the last statistics and run.json, and releases the folder."""
+        """Writes run.json, and releases the folder."""
         if self._logger is None:
             return
-        self._logger.close()
-        self._logger.wait_closed(0.0)
         record = RunRecord(
             status=status,
             algorithm="lasgd",

@@ -1,4 +1,7 @@
-"""Measures how long each pass takes, and how long it waits for the network and for other ranks."""
+"""Measures how long each iteration takes, and how long it waits for the network and other ranks.
+
+An iteration is one pass or, if several wrappers take turns, their passes until each has had one.
+"""
 
 from __future__ import annotations
 
@@ -13,19 +16,22 @@ from torch.autograd import Variable
 from lasgd.common.devices import Timestamp
 from lasgd.common.protocol import Seconds
 
+MAX_PASSES = 16
+"""An iteration ends after this many passes, even if a wrapper has had none."""
+
 Kind = Literal["exact", "averaged", "switch"]
 
 
-class PassTimes(NamedTuple):
-    """The time from the end of one pass to the end of the next, and the part that was waited."""
+class IterationTimes(NamedTuple):
+    """The time from the end of one iteration to that of the next, and the part spent waiting."""
 
     duration_s: Seconds
     wait_s: Seconds
     kind: Kind
 
 
-class PassTimer:
-    """Takes timestamps around the waits of a pass. On a GPU they are events, and nothing waits."""
+class IterationTimer:
+    """Takes timestamps around the waits. On a GPU they are events, and nothing synchronizes."""
 
     def __init__(self, device: torch.device):
         self._device = device
@@ -33,6 +39,8 @@ class PassTimer:
         self._marks: list[Timestamp] = []  # the beginnings and ends of the waits, alternately
         self._pending: deque[tuple[Timestamp, list[Timestamp], Kind]] = deque()
         self._backward = -1
+        self._wrappers: list[int] = []  # of the passes of the current iteration
+        self._expected = 0  # the number of wrappers in the previous iteration
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
@@ -57,8 +65,19 @@ class PassTimer:
     def _mark(self) -> None:
         self._marks.append(Timestamp(self._device))
 
-    def end_pass(self, kind: Kind) -> list[PassTimes]:
-        """Ends the previous pass. Returns the passes that the device has completed since."""
+    def begins_iteration(self, wrapper_id: int) -> bool:
+        """Counts a pass of a wrapper, and returns whether it is the first of another iteration."""
+        count = len(set(self._wrappers))
+        is_complete = count >= self._expected or len(self._wrappers) >= MAX_PASSES
+        is_first = is_complete and wrapper_id in self._wrappers
+        if is_first:
+            self._expected = count
+            self._wrappers.clear()
+        self._wrappers.append(wrapper_id)
+        return is_first
+
+    def end_iteration(self, kind: Kind) -> list[IterationTimes]:
+        """Ends the previous iteration. Returns those that the device has completed since."""
         if self._marks:
             self._pending.append((self._previous, self._marks, kind))
             self._previous = self._marks[-1]
@@ -68,5 +87,5 @@ class PassTimer:
             previous, marks, kind = self._pending.popleft()
             wait_s = sum(map(Timestamp.seconds_until, marks[::2], marks[1::2]))
             duration_s = previous.seconds_until(marks[-1])
-            completed.append(PassTimes(round(duration_s, 5), round(wait_s, 5), kind))
+            completed.append(IterationTimes(round(duration_s, 5), round(wait_s, 5), kind))
         return completed

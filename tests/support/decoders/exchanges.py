@@ -22,7 +22,7 @@ from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
-from lasgd.ddp.timing import PassTimes
+from lasgd.ddp.timing import IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
 from lasgd.launcher.ddp.rendezvous import Machine, Outcome, Rendezvous, RunSettings
 from lasgd.runtime.membership.broadcast import (
@@ -216,7 +216,7 @@ def agent_requests() -> Process:
 def agent_request_seeds() -> list[bytes]:
     first = Machine(0, "a", "", "a" * 16, 2, "10.0.0.1:1", {"--lr": "1"}, False, False)
     second = first._replace(position=1, agent_id="b" * 16)
-    return [sequence(*map(encode, (first, second, first, ("b" * 16, Outcome(1, "failed")))))]
+    return [sequence(*map(encode, (first, second, first, ("b" * 16, Outcome(1, "failed"), 600.0))))]
 
 
 @contextlib.contextmanager
@@ -238,7 +238,7 @@ def pass_statuses() -> Process:
 
 
 def pass_status_seeds() -> list[bytes]:
-    times = [PassTimes(0.1, 0.05, "exact")]
+    times = [IterationTimes(0.1, 0.05, "exact")]
     status = Status("pass", "", [0.1], 2, False, Resumed(5, True, 0.1), times, [(0, "0f" * 64)])
     return [sequence(encode(status), encode(Status("end")))]
 
