@@ -76,10 +76,12 @@ def test_ranks_that_wait_for_each_other_in_turn_are_averaged_for_good(seed):
     assert len(switches) == 1
 
 
-def test_averaging_that_is_no_faster_ends_and_begins_again_only_for_longer_waits():
-    assert find_switches(equal(0.1), lambda _: 0.1, overhead_s=0.1) == [3, 35]
-    switches = find_switches(equal(0.1), lambda index: (0.1, 1.0)[index >= 500], overhead_s=0.1)
-    assert switches == [3, 35, 501]
+def test_averaging_that_is_no_faster_ends_and_is_tried_again_ever_later_or_for_longer_waits():
+    switches = find_switches(equal(0.1), lambda _: 0.1, overhead_s=0.1)
+    assert switches[:2] == [3, 35] and len(switches) == 6
+    assert switches[2] - switches[1] > 128 and switches[4] - switches[3] > 512
+    switches = find_switches(equal(0.1), lambda index: (0.1, 1.0)[index >= 100], overhead_s=0.1)
+    assert switches == [3, 35, 101]
 
 
 def test_each_fallback_and_each_obstacle_makes_the_next_attempt_later():

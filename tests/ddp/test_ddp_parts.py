@@ -10,13 +10,15 @@ import sys
 import numpy as np
 import pytest
 import torch
+from torch.nn.utils import prune
+from torch.utils.checkpoint import checkpoint
 
 import lasgd
 from lasgd.core.status.health import PersistenceTest
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
 from lasgd.ddp.monitor import Monitor
 from lasgd.ddp.optimizers import StepRates
-from lasgd.ddp.timing import IterationTimes
+from lasgd.ddp.timing import IterationTimer, IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
 
 
@@ -34,6 +36,7 @@ def test_a_misspelled_mode_is_refused(monkeypatch):
 def test_there_are_no_statistics_without_a_run_and_the_mean_model_is_a_copy():
     assert lasgd.stats() == {}
     model = torch.nn.Linear(1, 1)
+    prune.identity(model, "bias")  # which keeps the result of a computation
     mean = lasgd.mean_model(model)
     assert mean.weight is not model.weight and mean.weight == model.weight and not mean.training
 
@@ -69,6 +72,33 @@ def test_different_checkpoints_are_recognized(first, second, differ):
         rank: Status("pass", resumed=Resumed(*each)) for rank, each in enumerate([first, second])
     }
     assert bool(find_disagreement(statuses, 1)) == differ
+
+
+@pytest.mark.parametrize("is_reentrant", [False, True])
+def test_the_wait_at_the_end_of_a_backward_pass_is_timed(monkeypatch, is_reentrant):
+    now_s = 0.0
+
+    def advance(seconds):
+        nonlocal now_s
+        now_s += seconds
+
+    monkeypatch.setattr("lasgd.common.devices.time.perf_counter", lambda: now_s)
+    timer = IterationTimer(torch.device("cpu"))
+    first, middle, last = layers = [torch.nn.Linear(1, 1, bias=False) for _ in range(3)]
+    for layer in layers:
+        layer.weight.register_post_accumulate_grad_hook(lambda _: timer.watch_backward())
+        layer.weight.register_post_accumulate_grad_hook(lambda _: advance(1.0))
+    # Like DDP, it waits in a callback that it queues at the last gradient.
+    queue = torch.autograd.Variable._execution_engine.queue_callback
+    first.weight.register_post_accumulate_grad_hook(lambda _: queue(lambda: advance(10.0)))
+    last(checkpoint(middle, first(torch.ones(1)), use_reentrant=is_reentrant)).backward()
+    assert timer.end_iteration("exact") == [IterationTimes(13.0, 10.0, "exact")]
+
+
+def test_an_iteration_has_a_pass_of_each_wrapper():
+    timer = IterationTimer(torch.device("cpu"))
+    begins = [timer.begins_iteration(wrapper) for wrapper in [1, 1, 2] * 4]
+    assert begins[3:] == [True, False, False] * 3
 
 
 def describe_run(computed_s: np.ndarray) -> str:

@@ -81,6 +81,7 @@ def assert_averaged(first: Rank, reference: Rank) -> None:
         "optimizer_subclass",
         "skipped_update",
         "container",
+        "wrapper_freed_on_one_rank",
     ],
 )
 def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, name):
@@ -99,7 +100,8 @@ def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
 
 def test_all_ranks_use_the_learning_rate_of_rank_0_with_one_warning(run):
     first, second = run("own_learning_rate")
-    assert_averaged(second, run("plain", None)[0])
+    assert second.result["loss"] < 1.05 * run("plain", None)[0].result["loss"]
+    assert "196 were averaged" in first.output
     assert first.output.count("learning rates") == second.output.count("learning rates") == 1
     assert second.result["rates"] == pytest.approx(first.result["rates"])
     assert first.result["rates"][0] > 0.009
@@ -110,6 +112,11 @@ def test_parameters_without_an_optimizer_are_no_obstacle(run, machines):
     first, *_ = run("head_first", machines=machines)
     assert_averaged(first, run("head_first", None, machines)[0])
     assert first.result["stats"]["lasgd/is_averaging"]
+
+
+def test_a_program_may_rename_and_unfreeze_parameters_and_drop_buffers(run):
+    first, *_ = run("renamed_and_frozen", machines=(0, 0, 1, 1))
+    assert_averaged(first, run("renamed_and_frozen", None, (0, 0, 1, 1))[0])
 
 
 def test_a_parameter_that_ddp_does_not_synchronize_is_left_as_it_is(run):

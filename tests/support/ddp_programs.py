@@ -22,6 +22,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.functional import cross_entropy, softplus
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import prune
 
 import lasgd
 from lasgd.ddp import lockstep
@@ -255,6 +256,11 @@ def own_learning_rate():
     rates = []
     training.optimizer.register_step_pre_hook(lambda *_: rates.append(group["lr"]))
     result = training.run(lambda step: (RANK, step) == (1, 30) and group.update(lr=0.001))
+    training.schedule = torch.optim.lr_scheduler.ConstantLR(training.optimizer, 1.0)
+    group["lr"] = 0.5
+    with training.model.join():  # in which the ranks no longer exchange their rates
+        training.step()
+    assert math.isclose(rates.pop(), 0.5 / 10)  # the first step of the warm-up
     return result | {"rates": rates[40:]}
 
 
@@ -288,6 +294,31 @@ def container():
             return self.inner(x)
 
     training = Training(wrap=Container)
+    return training.run()
+
+
+def renamed_and_frozen():
+    module = mlp()
+    module.register_buffer("cache", torch.zeros(3))
+    module.register_buffer("constant", torch.zeros(3))
+    prune.identity(module[2], "weight")
+    training = Training(module, find_unused_parameters=True)
+    module[0].requires_grad_(False)
+
+    def change(step):
+        if step == 10:
+            module.requires_grad_(True)
+            module.cache = None
+            prune.remove(module[2], "weight")
+
+    return training.run(change)
+
+
+def wrapper_freed_on_one_rank():
+    training = Training()
+    others = [DistributedDataParallel(mlp())]
+    del others[:RANK]
+    gc.collect()
     return training.run()
 
 
@@ -666,7 +697,8 @@ def link_cost():
 
 
 def with_waits_for_the_link(timer, kind, end_iteration=IterationTimer.end_iteration):
-    sizes = [each.gradient_bytes for each in coordinator()._reductions]
+    used = [each for each in coordinator()._reductions if each.first_forward_s is not None]
+    sizes = [each.gradient_bytes for each in used]
     wait_s = link_cost().duration_s(sum(sizes))
     return [
         IterationTimes(STEP_S + wait_s, wait_s, "exact") if times.kind == "exact" else times

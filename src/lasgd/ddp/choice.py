@@ -91,6 +91,7 @@ class Choice:
         self._next_pause = 1
         self._pause = 0  # the passes until the program may be checked again
         self._measured_cost_s = 0.0  # of averaging, if a trial has failed
+        self._cost_lifetime = 0  # the iterations for which that cost still counts
         self._leads_s: list[float] = []
         self._evidence = 0.0  # as a share of the evidence that is needed
         self._exact: deque[tuple[float, float]] = deque(
@@ -114,7 +115,8 @@ class Choice:
             self._next_pause = 1
             self._exact.clear()
         elif event is Event.FIRST_PASS:
-            self._evidence = self._measured_cost_s = 0.0
+            self._evidence = 0.0
+            self._cost_lifetime = 0
         elif was_averaging and not self.is_averaging:
             self.fallbacks += 1
             self._pause = 2**self.fallbacks
@@ -123,13 +125,16 @@ class Choice:
         elif event is Event.OBSTACLE:
             self._pause = self._next_pause
             self._next_pause *= 2
-        if event is Event.NO_FASTER:  # so the same waits never begin another trial
+        if event is Event.NO_FASTER:
             self._measured_cost_s = self.wait_s
+            # The cause may go unnoticed, as when a data loader that was as slow has a warm cache.
+            self._cost_lifetime = TRIAL_ITERATIONS * 4**self.fallbacks
         self._averaged_s.clear()
 
     def add_estimate(self, all_reduce_s: float, forward_s: float) -> None:
         """Adds the expected all-reduce of a first pass, which may be too slow to be measured."""
-        if all_reduce_s > max(FIRST_PASS_S, FIRST_PASS_FACTOR * forward_s):
+        self._exact.clear()  # those iterations lacked a wrapper
+        if self.is_averaging or all_reduce_s > max(FIRST_PASS_S, FIRST_PASS_FACTOR * forward_s):
             self.wait_s = all_reduce_s
             self._evidence = 1.0
 
@@ -137,7 +142,10 @@ class Choice:
         """Adds one iteration of all nodes. Averaging is expected to add `cost_s` to it."""
         duration_s = fmean(each.duration_s for each in times)
         if times[0].kind == "exact" and not self.is_averaging:
-            self._add_exact(times, duration_s, max(cost_s, self._measured_cost_s))
+            self._cost_lifetime -= 1
+            if self._cost_lifetime > 0:
+                cost_s = max(cost_s, self._measured_cost_s)
+            self._add_exact(times, duration_s, cost_s)
         elif times[0].kind == "averaged" and self.state is State.TRIAL:
             self._averaged_s.append(duration_s)
 

@@ -12,13 +12,15 @@ import time
 import weakref
 from collections.abc import Mapping
 from typing import Any
+from zlib import crc32
 
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.common.protocol import Count, Seconds
 from lasgd.ddp import optimizers
 from lasgd.ddp.choice import MIN_SHARE, Choice, Event, State
-from lasgd.ddp.engine import Engine, find_unsupported
+from lasgd.ddp.engine import Engine, find_unsupported, unfrozen
 from lasgd.ddp.handshake import Handshake
 from lasgd.ddp.lockstep import LEAD, Collator, Lockstep, Status
 from lasgd.ddp.machines import Cluster
@@ -29,6 +31,7 @@ from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import IterationTimer, IterationTimes, Kind
 from lasgd.ddp.unlike_data import GradientComparison
 from lasgd.runtime.membership.broadcast import digest
+from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
 
 FIRST_PASSES = 3
 """In the first passes of a training, no rank may lead, so that all decide without a delay."""
@@ -76,6 +79,8 @@ class Coordinator:
         self._times = Collator[IterationTimes](cluster.leaders)
         self._kind: Kind = "exact"  # of the current iteration
         self._passes = 0  # of the current training
+        self._cost_s = 0.0  # that averaging is expected to add to an iteration
+        self._earlier_saved_s = 0.0  # before the latest trial
         self._has_new_pass = False
         self._has_explained = False
         self._reductions: list[Reduction] = []  # the wrappers of the current training
@@ -112,7 +117,7 @@ class Coordinator:
         # The garbage collector may also call this on one of the threads that would be joined.
         if not self._reductions and not threading.current_thread().name.startswith("lasgd"):
             self._stop_engine()
-            self._optimizers.averaged = []
+            self._optimizers.release()
             self.gradients = None
 
     def allow_uneven_inputs(self) -> None:
@@ -150,7 +155,7 @@ class Coordinator:
             return
 
         # While they are exact, the ranks wait for each other in the all-reduce anyway.
-        lead = LEAD if self._engine else len(self._reductions)
+        lead = LEAD if self._engine else timer.wrapper_count
         self._lockstep.send(self._status(times, reduction))
         with timer.waiting():
             compared = self._lockstep.wait_compared(lead if self._passes > FIRST_PASSES else 0)
@@ -195,10 +200,6 @@ class Coordinator:
             self._choice.add_iteration(times, self._cost_s)
             if times[0].kind != "switch":
                 self.monitor.add_times(times)
-
-    @property
-    def _cost_s(self) -> float:
-        return sum(each.averaging_cost_s for each in self._reductions)
 
     def _wait_flushed(self, timeout_s: float | None = None) -> None:
         """Waits for all statuses so far, of which only the times concern a new engine."""
@@ -258,6 +259,8 @@ class Coordinator:
         elif reason and not (self._has_explained and self._choice.fallbacks):
             self._say(f"using exact DDP, because {reason}")
         self._has_explained |= bool(reason)
+        if event is Event.NEVER:  # the ranks no longer exchange their learning rates
+            self._optimizers.unshare_rates()
         if not self._choice.is_averaging:
             self._stop_engine()
             if self._choice.state is not State.UNLIKE_DATA:
@@ -270,24 +273,35 @@ class Coordinator:
             never = reduction.find_obstacle()
             if self.cluster.is_one_machine and not is_forced:
                 never = never or "all ranks are on one machine"
-        if reduction.first_forward_s and not self._engine:
-            self._move(Event.FIRST_PASS)
-            own_s = time.perf_counter() - reduction.first_forward_s
-            forward_s = max(self.cluster.wait_gathered("the forward pass", own_s, float))
-            n_bytes = sum(each.gradient_bytes for each in self._reductions)
-            all_reduce_s = self.cluster.cost.duration_s(n_bytes)
-            self._choice.add_estimate(all_reduce_s, forward_s + self._cost_s)
-        reduction.first_forward_s = 0.0
+        if reduction.first_forward_s:
+            self._wait_estimated(time.perf_counter() - reduction.first_forward_s)
+            reduction.first_forward_s = 0.0
 
         if never:
             self._say(f"using exact DDP, because {never}")
         elif event := self._choice.next_event(is_forced):
+            if event is Event.NO_FASTER:
+                self.monitor.totals.saved_s = self._earlier_saved_s
             self._move(event, "averaged steps were no faster" if event is Event.NO_FASTER else "")
         if self._choice.state is State.CHECKING:
             self._kind = "switch"
-            self._wait_checked(reduction)
+            with unfrozen(self._reductions):
+                self._wait_checked(reduction)
         if self._passes == SETTLED_PASSES and not self._engine:
             self._wait_settled(reduction, never)
+
+    def _wait_estimated(self, forward_s: float) -> None:
+        """Estimates the all-reduces and the cost of averaging, at the first pass of a wrapper."""
+        if not self._engine:
+            self._wait_flushed()
+            self._move(Event.FIRST_PASS)
+        used = [each for each in self._reductions if each.first_forward_s is not None]
+        n_bytes = sum(each.gradient_bytes for each in used)
+        # The ranks must agree, although their devices and their garbage collectors may not.
+        own = forward_s, n_bytes, sum(each.averaging_cost_s for each in used)
+        rows = self.cluster.wait_gathered("a first pass", own, tuple[Seconds, Count, Seconds])
+        forward_s, n_bytes, self._cost_s = map(max, zip(*rows, strict=True))
+        self._choice.add_estimate(self.cluster.cost.duration_s(n_bytes), forward_s + self._cost_s)
 
     def _wait_settled(self, reduction: Reduction, never: str) -> None:
         """Explains a training that has not begun to average, and checks its replicas."""
@@ -313,7 +327,9 @@ class Coordinator:
         if trained:
             obstacle = max(each.find_obstacle() for each in trained)
             obstacle = obstacle or find_unsupported(trained, found)
-            check = check._replace(obstacle=obstacle or check.obstacle)
+            stepped = set(optimizer_parameters(found))
+            positions = bytes(each in stepped for one in trained for each in one.parameters)
+            check = check._replace(obstacle=obstacle or check.obstacle, parameters=crc32(positions))
         check = optimizers.agree(self.cluster.wait_gathered("the program", check, type(check)))
         must_wait = check.must_wait and self._passes < SETTLED_PASSES
         if check.obstacle or must_wait:
@@ -328,6 +344,7 @@ class Coordinator:
         for each in trained:
             each.node_group = self.cluster.node_group
         self.has_scaler = check.has_scaler
+        self._earlier_saved_s = self.monitor.totals.saved_s
         self._optimizers.begin_averaging(found)
         self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say)
         self.gradients = GradientComparison(self._engine.averaged, self.cluster.leaders)

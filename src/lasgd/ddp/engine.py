@@ -5,10 +5,11 @@ Unlike a run of `attach`, the group of ranks is fixed, and there is no training 
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -31,7 +32,7 @@ from lasgd.ddp.lockstep import Status
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
-from lasgd.ddp.unaveraged import ChangeWatch
+from lasgd.ddp.unaveraged import ChangeWatch, read_buffer
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.nodes.role_selection import wait_node_role
@@ -83,7 +84,7 @@ class Engine:
             (each, *item) for each in reductions for item in each.find_buffers().items()
         ]
         self._buffer_watch = ChangeWatch(
-            lambda: [getattr(*place) for _, _, place in self._buffers], cluster.leaders
+            lambda: [read_buffer(*place) for _, _, place in self._buffers], cluster.leaders
         )
 
         batch_sizes = dict.fromkeys(cluster.leaders, plan.batch_size)
@@ -179,19 +180,39 @@ class Engine:
 
 
 def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> nn.Module:
-    """Returns one module with the wrappers' models, and with all parameters of the optimizers.
+    """Returns one module with all parameters of the optimizers, of which it ignores the local ones.
 
-    Only the parameters that DDP synchronizes and an optimizer steps are averaged. Buffers are not:
-    running statistics must fit the replica that a rank saves, and unaveraged.py watches the others.
+    Like DDP, it refers to the tensors themselves, so the program may rename them, as pruning does.
+    It has no buffers: running statistics must fit their replica, and unaveraged.py has the others.
     """
-    model: Any = nn.ModuleList(reduction.module for reduction in reductions)
-    stepped = optimizer_parameters(optimizers)
-    known = set(model.parameters())
-    model._parameters.update({f"_{i}": each for i, each in enumerate(stepped) if each not in known})
-    averaged = {parameter for each in reductions for parameter in each.parameters} & set(stepped)
-    named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers("", True, False)]
-    model._ddp_params_and_buffers_to_ignore = [name for name, each in named if each not in averaged]
+    names = {}
+    for index, reduction in enumerate(reductions):
+        suffix = f" of wrapper {index}" if index else ""
+        own = {parameter: name for name, parameter in reduction.module.named_parameters()}
+        names |= {
+            each: own.get(each, f"{i}") + suffix for i, each in enumerate(reduction.parameters)
+        }
+    stepped = dict.fromkeys(optimizer_parameters(optimizers))
+    local = {f"local {index}": each for index, each in enumerate(stepped) if each not in names}
+    model: Any = nn.Module()
+    model._parameters.update(
+        {name: each for each, name in names.items() if each in stepped} | local
+    )
+    model._ddp_params_and_buffers_to_ignore = list(local)
     return model
+
+
+@contextlib.contextmanager
+def unfrozen(reductions: Sequence[Reduction]) -> Iterator[None]:
+    """Makes the runtime include the parameters that the program has frozen only for now."""
+    frozen = [each for one in reductions for each in one.parameters if not each.requires_grad]
+    try:
+        for parameter in frozen:
+            parameter.requires_grad_(True)
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad_(False)
 
 
 def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> str:

@@ -21,7 +21,7 @@ from msgspec import Meta
 from lasgd.common.errors import PeerError
 from lasgd.common.protocol import Count, decode, encode
 from lasgd.common.torch_distributed import count_default_collectives, group_timeout_s
-from lasgd.communication.network.messenger import KEEPALIVE_S
+from lasgd.communication.network.messenger import KEEPALIVE_S, LinkStatus
 from lasgd.communication.transport.peers import Peers
 from lasgd.ddp.notices import report
 from lasgd.ddp.timing import IterationTimes
@@ -204,18 +204,19 @@ class Lockstep:
 
     def _watch(self) -> None:
         suspicious_s = awake_s = 0.0
+        tick_s = time.perf_counter()
         while not self._closed.is_set() and not self.failure:
-            begin_s = time.perf_counter()
             message = self._peers.messenger.wait_receive("s", "", TICK_S)
-            if time.perf_counter() - begin_s > CONFIRM_S:
+            links = self._peers.links() if self._silent or not message else {}
+            previous_s, tick_s = tick_s, time.perf_counter()
+            if tick_s - previous_s > SILENT_S / 4:
                 # This process was suspended itself, and has not heard the other ranks again yet.
-                awake_s = time.perf_counter() + CONFIRM_S
+                awake_s = tick_s + CONFIRM_S
             with self._changed:
-                problem = ""
                 if message is not None:
                     self._receive(self._ranks[message.source], bytes(message))
-                if (self._silent or not message) and time.perf_counter() > awake_s:
-                    problem = self._find_frozen() or self._find_blocked()
+                problem = self._find_frozen(links if tick_s > awake_s else {})
+                problem = problem or self._find_blocked()
                 suspicious_s = suspicious_s + TICK_S if problem and not message else 0.0
                 if suspicious_s > CONFIRM_S:
                     self._fail(problem)
@@ -236,8 +237,8 @@ class Lockstep:
         elif rank in self._queues:
             self._queues[rank].append(status)
 
-    def _find_frozen(self) -> str:
-        for rank, link in self._peers.links().items():
+    def _find_frozen(self, links: Mapping[int, LinkStatus]) -> str:
+        for rank, link in links.items():
             if link.has_exited or rank in self._ended:
                 continue
             if link.silent_s > self._timeout_s:

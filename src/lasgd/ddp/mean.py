@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import copy
+import itertools
+from collections.abc import Iterator
 
+import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from lasgd.common.torch_distributed import has_default_group
 from lasgd.ddp.optimizers import wait_mean
 from lasgd.ddp.wrapper import TorchDDP
+from lasgd.runtime.membership.broadcast import digest
 
 
 def mean_model(model: nn.Module) -> nn.Module:
     """Returns a copy of a DDP program's model, in eval mode, that is identical on all ranks.
 
-    Its trainable parameters and its running statistics are the mean of all replicas, and its other
+    Its parameters and its running statistics are the mean of all replicas, and its other
     buffers are those of rank 0. Training is not affected. All ranks must call this function, which
-    all-reduces these tensors. Without a process group, it only copies the model.
+    all-reduces what differs. Without a process group, it only copies the model.
 
     Args:
         model: The DDP wrapper, or any module in it. A copy of a wrapper is that of its `module`.
@@ -25,13 +29,27 @@ def mean_model(model: nn.Module) -> nn.Module:
     model = getattr(model, "_orig_mod", model)  # a compiled copy would be compiled again
     if isinstance(model, TorchDDP):
         return mean_model(model.module)
-    mean = copy.deepcopy(model).eval()
-    if has_default_group():
-        wait_mean(each for each in mean.parameters() if each.requires_grad)
-        for module in mean.modules():
-            for buffer in module.buffers(recurse=False):
-                if hasattr(module, "track_running_stats") and buffer.is_floating_point():
-                    wait_mean([buffer])
-                else:
-                    dist.broadcast(buffer.data, 0)
+    # `deepcopy` refuses the results of a forward pass, such as those that `weight_norm` keeps.
+    attributes = [value for module in model.modules() for value in vars(module).values()]
+    memo = {id(each): each.detach().clone() for each in attributes if isinstance(each, Tensor)}
+    mean = copy.deepcopy(model, memo).eval()
+    tensors = [*mean.parameters(), *mean.buffers()]
+    if not has_default_group() or not tensors:
+        return mean
+
+    norms = [module for module in mean.modules() if hasattr(module, "track_running_stats")]
+    averaged = {*mean.parameters(), *(buffer for module in norms for buffer in module.buffers())}
+    for tensor in _wait_different(tensors):
+        if tensor in averaged and (tensor.is_floating_point() or tensor.is_complex()):
+            wait_mean([tensor])
+        else:
+            dist.broadcast(tensor.data, 0)
     return mean
+
+
+def _wait_different(tensors: list[Tensor]) -> Iterator[Tensor]:
+    """Returns the tensors that differ between any ranks, which a frozen base model does not."""
+    own = torch.tensor([int(digest(each)[:15], 16) for each in tensors], device=tensors[0].device)
+    bounds = torch.stack([own, -own])
+    dist.all_reduce(bounds, dist.ReduceOp.MAX)
+    return itertools.compress(tensors, bounds.sum(0).tolist())

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from lasgd.common.errors import format_count
 from lasgd.ddp.engine import Engine
 from lasgd.ddp.notices import format_duration, report
 from lasgd.ddp.timing import IterationTimes
@@ -132,7 +133,7 @@ class Monitor:
     def describe_run(self) -> str:
         """Returns the last line."""
         totals = self.totals
-        line = f"{totals.steps:,} steps took {format_duration(totals.elapsed_s)}"
+        line = f"{format_count(totals.steps, 'step')} took {format_duration(totals.elapsed_s)}"
         if totals.saved_s:
             line += (
                 f" instead of about {format_duration(totals.elapsed_s + totals.saved_s)}, because "

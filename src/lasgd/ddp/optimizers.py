@@ -8,7 +8,6 @@ from __future__ import annotations
 import io
 import math
 import weakref
-import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -74,6 +73,7 @@ class OptimizerWatch:
         self._steps = 0  # of the averaged optimizers
         self._stepped_pass = 0
         self._has_changed = False
+        self._have_rates_differed = False
         self._resumed: Resumed | None = None
         self._unstepped: list[Tensor] = []
         self._watch = ChangeWatch(lambda: self._unstepped, ())
@@ -95,10 +95,10 @@ class OptimizerWatch:
         """Forgets which optimizers are in use, because the program has a new wrapper."""
         for record in self._records.values():
             record.size = -1
-            record.stepped_pass = -math.inf
+            record.first_pass = record.stepped_pass = 0
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
-        record = self._records.setdefault(optimizer, _Record())
+        record = self._record(optimizer)
         size = _count_parameters(optimizer)
         if record.size != size:
             record.size = size
@@ -109,6 +109,8 @@ class OptimizerWatch:
             self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
         if record.is_wrapped:
             self._stepped_pass = record.stepped_pass = self.passes
+            record.first_pass = record.first_pass or self.passes
+            self._has_changed |= self.is_averaging and optimizer not in self.averaged
         self._rates.before_step(optimizer)
         return self._collectives.before_step(optimizer, args, kwargs)
 
@@ -157,8 +159,9 @@ class OptimizerWatch:
             for status in statuses.values()
             for own, expected in zip(status.rates, first, strict=False)
         )
-        begins = not are_equal and not self._rates.shared
-        if begins or self._rates.shared:
+        begins = not are_equal and not self._have_rates_differed
+        self._have_rates_differed |= begins
+        if self._have_rates_differed:
             self._rates.shared.update(zip(self.averaged, first, strict=False))
         return begins
 
@@ -168,36 +171,54 @@ class OptimizerWatch:
         # The wrappers of trainers forward `param_groups` to the real optimizer.
         instances = find_instances((Optimizer, torch.GradScaler))
         found = select(parameters, [each for each in instances if "param_groups" in vars(each)])
-        # An optimizer may be left from an earlier training, which only further steps can show.
-        current = [each for each in found if self._is_recent(each) or not _overlaps(each, found)]
-        must_wait = bool(found and not current)
-        found = current
+        found = self._without_replaced(found)
         named, family_error = _name_families(found)
         obstacle = self._find_problem(found)
+        # Only an exact step shows whether a class of the program communicates.
+        unseen = [each for each in found if not self._record(each).stepped_pass]
+        must_wait = any(not has_known_step(each) or _overlaps(each, found) for each in unseen)
         if not found:
             obstacle = NO_OPTIMIZER
         elif any(_overlaps(each, found) for each in found):
             obstacle = "several optimizers update the same parameters"
         elif not is_forced and not family_error:
             obstacle = obstacle or _find_unknown(found)
-        # Only an exact step shows whether a class of the program communicates.
-        must_wait |= not all(has_known_step(each) or each in self._records for each in found)
         has_scaler = any(getattr(each, "_enabled", False) for each in instances)
-        stepped = set(optimizer_parameters(found))
-        checksum = zlib.crc32(bytes(each in stepped for each in parameters))
-        return found, Check(obstacle, must_wait, has_scaler, checksum, named, family_error)
+        return found, Check(obstacle, must_wait, has_scaler, 0, named, family_error)
 
-    def _is_recent(self, optimizer: Optimizer) -> bool:
-        return self._records.get(optimizer, _Record()).stepped_pass > self.passes - LEAD
+    def _record(self, optimizer: Optimizer) -> _Record:
+        return self._records.setdefault(optimizer, _Record())
+
+    def _without_replaced(self, optimizers: list[Optimizer]) -> list[Optimizer]:
+        """Leaves out each optimizer that has not stepped since another took over its parameters."""
+        current = []
+        for optimizer in optimizers:
+            stepped_pass = self._record(optimizer).stepped_pass
+            newer = [each for each in optimizers if self._record(each).first_pass > stepped_pass]
+            if not _overlaps(optimizer, newer):
+                current.append(optimizer)
+        return current
+
+    def unshare_rates(self) -> None:
+        """Lets each optimizer step with its own learning rate, until `follow_rates` is called."""
+        self._rates.shared.clear()
+
+    def release(self) -> None:
+        """Drops the references to the optimizers and parameters of a training that has ended."""
+        self.averaged = []
+        self._unstepped = []
+        self._updated_by_hand.clear()
+        self.unshare_rates()
 
     def begin_averaging(self, optimizers: list[Optimizer]) -> None:
         """Notes that these optimizers are averaged from now on."""
         self.averaged = optimizers
         self.is_averaging = True
+        self.unshare_rates()
         self._steps = 0
         self._has_changed = False
         for optimizer in optimizers:
-            record = self._records.setdefault(optimizer, _Record())
+            record = self._record(optimizer)
             record.size = _count_parameters(optimizer)
             record.is_wrapped = True
         stepped = set(optimizer_parameters(optimizers))
@@ -212,8 +233,8 @@ class OptimizerWatch:
         Collective.
         """
         wait_mean(parameters)
-        recent = filter(self._is_recent, self._records)
-        for optimizer in select(parameters, {*self.averaged, *recent}):
+        stepped = [each for each, record in self._records.items() if record.stepped_pass]
+        for optimizer in self._without_replaced(select(parameters, {*self.averaged, *stepped})):
             family = families.find_family(optimizer)
             # The state of Prodigy or of a schedule-free optimizer is more than moments.
             is_kept = family is not None and family.momentum == "none"
@@ -229,7 +250,8 @@ class _Record:
     size: int = -1  # the number of parameters
     is_wrapped: bool = False
     steps: int = 0
-    stepped_pass: float = -math.inf
+    first_pass: int = 0  # the passes before its first step, or 0
+    stepped_pass: int = 0  # and before its latest step
 
 
 class StepRates:

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
-from torch.utils.hooks import RemovableHandle
 
 from lasgd.core.tensors.flat_layout import is_singular_vector
+from lasgd.ddp.unaveraged import read_buffer
 
 ROUND_S = 0.002
 CPU_BYTES_PER_S = 500e6
@@ -54,7 +54,9 @@ class Reduction:
         self.wrapper = weakref.proxy(wrapper)
         self._world = wrapper.process_group
         self._group = self._world  # the process group of the current pass
-        self._handles: list[RemovableHandle] = []
+        hook = self._on_gradient
+        self._handles = [each.register_post_accumulate_grad_hook(hook) for each in self.parameters]
+        self._is_in_pass = False
         self.expects_pass = False
         self._has_hook = False
         self._has_drifted = False
@@ -74,11 +76,11 @@ class Reduction:
         """Returns the buffers that DDP broadcasts, except those that must fit a rank's weights."""
         buffers = {}
         for prefix, module in self.module.named_modules():
-            for name, buffer in module.named_buffers(prefix, recurse=False):
-                key = name.rpartition(".")[2]
+            for key in module._buffers:
+                name = f"{prefix}.{key}".lstrip(".")
                 is_own = hasattr(module, "track_running_stats") or is_singular_vector(module, key)
                 is_shared = self.shares_buffers and name not in self.wrapper.parameters_to_ignore
-                if is_shared and not is_own and buffer.layout is torch.strided:
+                if is_shared and not is_own:
                     buffers[name] = module, key
         return buffers
 
@@ -88,13 +90,15 @@ class Reduction:
         It communicates only where DDP would, because one rank may run a forward pass alone.
         """
         wrapper = self.wrapper
-        if self.node_group and self.different_buffers and wrapper.will_sync_module_buffers():
-            buffers = [getattr(*place).data for place in self.different_buffers.values()]
+        buffers = [read_buffer(*place).data for place in self.different_buffers.values()]
+        buffers = [buffer for buffer in buffers if buffer.numel()]
+        if self.node_group and buffers and wrapper.will_sync_module_buffers():
             wrapper._distributed_broadcast_coalesced(buffers, wrapper.broadcast_bucket_size)
         group = self.node_group or self._world
         if not torch.is_grad_enabled():
             return group
         self._group = group
+        self._is_in_pass = False
         if self._has_hook and wrapper.find_unused_parameters and not wrapper.static_graph:
             # Such a reducer has an all-reduce of its own, for the parameters that were used.
             wrapper.reducer._update_process_group(group)
@@ -103,11 +107,6 @@ class Reduction:
         self.coordinator.begin_forward(self)
         if self.first_forward_s is None and self.expects_pass:
             self.first_forward_s = time.perf_counter()
-        if not self._handles:
-            for parameter in self.parameters:
-                if parameter.requires_grad:
-                    handle = parameter.register_post_accumulate_grad_hook(self._on_gradient)
-                    self._handles.append(handle)
         return group
 
     def remove_hooks(self) -> None:
@@ -121,12 +120,15 @@ class Reduction:
         coordinator = self.coordinator
         if self.expects_pass:
             self._wait_pass()
+        if not self._is_in_pass:
+            return
         coordinator.timer.watch_backward()
         if coordinator.gradients:
             coordinator.gradients.add_gradient(parameter)
 
     def _wait_pass(self) -> None:
         self.expects_pass = False
+        self._is_in_pass = True
         self.coordinator.wait_pass(self, self.coordinator.timer)
         # If averaging has just ended, this pass is still local, like its forward pass.
         self._group = self.node_group or self._group

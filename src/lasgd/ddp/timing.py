@@ -38,9 +38,10 @@ class IterationTimer:
         self._previous = Timestamp(device)
         self._marks: list[Timestamp] = []  # the beginnings and ends of the waits, alternately
         self._pending: deque[tuple[Timestamp, list[Timestamp], Kind]] = deque()
-        self._backward = -1
+        self._backwards: set[int] = set()  # the calls that are being watched
         self._wrappers: list[int] = []  # of the passes of the current iteration
-        self._expected = 0  # the number of wrappers in the previous iteration
+        self.wrapper_count = 1
+        """The number of wrappers in the previous iteration."""
 
     @contextlib.contextmanager
     def waiting(self) -> Iterator[None]:
@@ -57,8 +58,8 @@ class IterationTimer:
         """
         engine: Any = Variable._execution_engine
         # Reentrant checkpointing nests several calls.
-        if self._backward != (backward := torch._C._current_graph_task_id()):
-            self._backward = backward
+        if (backward := torch._C._current_graph_task_id()) not in self._backwards:
+            self._backwards.add(backward)
             engine.queue_callback(self._mark)
             engine.queue_callback(lambda: engine.queue_callback(self._mark))
 
@@ -68,10 +69,10 @@ class IterationTimer:
     def begins_iteration(self, wrapper_id: int) -> bool:
         """Counts a pass of a wrapper, and returns whether it is the first of another iteration."""
         count = len(set(self._wrappers))
-        is_complete = count >= self._expected or len(self._wrappers) >= MAX_PASSES
+        is_complete = count >= self.wrapper_count or len(self._wrappers) >= MAX_PASSES
         is_first = is_complete and wrapper_id in self._wrappers
         if is_first:
-            self._expected = count
+            self.wrapper_count = count
             self._wrappers.clear()
         self._wrappers.append(wrapper_id)
         return is_first
@@ -82,6 +83,7 @@ class IterationTimer:
             self._pending.append((self._previous, self._marks, kind))
             self._previous = self._marks[-1]
             self._marks = []
+            self._backwards.clear()
         completed = []
         while self._pending and self._pending[0][1][-1].is_complete:
             previous, marks, kind = self._pending.popleft()

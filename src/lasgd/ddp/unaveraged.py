@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from lasgd.common.devices import HostCopy
 from lasgd.ddp.lockstep import Checksums, Collator, Status
@@ -55,6 +55,12 @@ class ChangeWatch:
             for other in others:
                 different.update(index for index, _ in set(first) ^ set(other))
         return different & self._previous.keys()
+
+
+def read_buffer(module: nn.Module, key: str) -> Tensor:
+    """Returns a buffer, or an empty tensor while it is missing, None or sparse."""
+    buffer = module._buffers.get(key)
+    return buffer if buffer is not None and buffer.layout is torch.strided else torch.empty(0)
 
 
 def _sample(tensor: Tensor) -> Tensor:

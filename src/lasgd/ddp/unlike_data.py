@@ -23,6 +23,8 @@ ELEMENTS = 256
 WINDOW_STEPS = 2
 """The gradients of this many steps are summed. Longer windows would reach into the next epoch of a
 small data set, in which each rank's random share of the samples has a direction too."""
+EMPTY_WINDOWS = 5
+"""The windows without evidence after which the next matrix is tried. Overflows cause a few."""
 
 
 class GradientComparison:
@@ -43,7 +45,7 @@ class GradientComparison:
         self._parameter: Tensor | None = None
         self._latest: Tensor | None = None
         self._window: list[Tensor] = []
-        self._steps = 0
+        self._steps = self._empty_windows = 0
         self._copies: deque[tuple[int, HostCopy]] = deque()
         self._collator = Collator[Signs](leaders)
         self._test = PersistenceTest()
@@ -92,6 +94,10 @@ class GradientComparison:
             if len(indices) == 1 and table.any():
                 self.is_unlike = self._test.add(len(table) * table - table.sum(axis=0))
                 self.alike_windows = 0 if self._test.evidence else self.alike_windows + 1
+                self._empty_windows = 0
+                continue
+            self._empty_windows += 1
+            if self._empty_windows % EMPTY_WINDOWS:
                 continue
             self.lacks_evidence = -1 in indices
             self._candidates = {each: i for each, i in self._candidates.items() if i not in indices}

@@ -74,6 +74,11 @@ class Heartbeat:
         self._own = own
         self._has_ended.set()
 
+    def give_up(self, outcome: Outcome) -> None:
+        """Ends the attempt on this machine, without an answer from the rendezvous."""
+        may_restart = self._assignment.attempt < self._assignment.settings.max_restarts
+        self.outcome = self.outcome or outcome._replace(restarts=outcome.restarts and may_restart)
+
     def wait_outcome(self, timeout_s: float) -> Outcome | None:
         """Returns the outcome, or None after the timeout."""
         deadline_s = time.perf_counter() + timeout_s
@@ -86,25 +91,22 @@ class Heartbeat:
         while self.outcome is None:
             time.sleep(WAITING_INTERVAL_S)
             self._has_ended.wait(INTERVAL_S)
-            timeout_s = self.timeout_s
-            if self._own and self._own.exit_code:  # nothing is left to wait for
-                timeout_s = min(timeout_s, OUTAGE_S)
             message = self._agent_id, self._own, self.timeout_s
             try:
-                self.outcome = wait_reply(
+                reply = wait_reply(
                     self._client,
                     "report ddp",
                     message,
-                    timeout_s=min(timeout_s, OUTAGE_S),
+                    timeout_s=min(self.timeout_s, OUTAGE_S),  # the timeout may still change
                     schema=Outcome | None,
                 )
+                self.outcome = self.outcome or reply
                 heard_s = time.perf_counter()
             except TimeoutError:
-                if time.perf_counter() - heard_s >= timeout_s:
-                    restarts = self._assignment.attempt < self._assignment.settings.max_restarts
-                    self.outcome = silence(self._server, timeout_s)._replace(restarts=restarts)
+                if time.perf_counter() - heard_s >= self.timeout_s:
+                    self.give_up(silence(self._server, self.timeout_s))
             except (OSError, LasgdError) as error:
-                self.outcome = Outcome(1, f"the connection to {self._server} has failed: {error}")
+                self.give_up(Outcome(1, f"the connection to {self._server} has failed: {error}"))
 
 
 ANNOUNCE_AFTER_S = 2.0
@@ -232,8 +234,10 @@ class Agent:
                     heartbeat.timeout_s = workers.timeout_s
                     if own is None and (own := workers.poll()):
                         heartbeat.report(own)
-                    if own and own.exit_code:  # the rendezvous may be out of reach for long
+                    if own and own.exit_code:  # the rendezvous may be out of reach for good
                         workers.wait_stopped(signal.SIGTERM, FAILURE_GRACE_S)
+                        if not heartbeat.wait_outcome(FAILURE_GRACE_S):
+                            heartbeat.give_up(own)
             except SystemExit as request:
                 outcome = stopped(request, assignment.name)
                 heartbeat.report(outcome)
