@@ -41,6 +41,8 @@ BLOCKS = {
     "census_optimizers": census_blocks.optimizers,
     "census_tasks": census_blocks.tasks,
     "converged": research_blocks.converged,
+    "ddp_cases": ddp_blocks.cases,
+    "ddp_switching": ddp_blocks.switching,
     "ddp_launcher": ddp_blocks.launcher,
     "ddp_launcher_speeds": ddp_blocks.launcher_speeds,
     "ddp_overhead": ddp_blocks.overhead,

@@ -22,7 +22,7 @@ PROGRAM = str(PROGRAMS / "controlled.py")
 NAMES = ("desktop", "lab")
 LINK = Link(1e6, 1e6)
 TIMEOUT_S = 15
-"""The --timeout of all faults but the outage, which gets the default."""
+"""The --timeout, or else the process group's timeout, for faults that only a timeout reveals."""
 REACTION_S = 12
 """The time to notice a fault, and to end the ranks with their grace period."""
 OUTAGE_S = 10
@@ -30,7 +30,7 @@ FAULTS = {  # the exit code, and whether the fault is noticed only after the tim
     "kill rank": (137, False),
     "exception": (1, False),
     "Ctrl-C": (130, False),
-    "kill launcher": (1, True),
+    "kill launcher": (1, False),
     "freeze rank": (1, True),
     "freeze host": (1, True),
     "partition": (1, True),
@@ -89,7 +89,11 @@ def run_fault(fault: str, seed: int, folder: Path) -> dict:
     mode = choices.choice(["averaging", "averaging", "exact"])
     variables = SECRET | {"LASGD_DDP": mode, "CHECK_EVERY": choices.choice(["1", "20"])}
     code, takes_timeout = FAULTS[fault]
-    options = [f"--max-restarts={restarts}", *([f"--timeout={TIMEOUT_S}"] if code else [])]
+    options = [f"--max-restarts={restarts}", "--wait=40"]
+    if takes_timeout and host == restarts:
+        options.append(f"--timeout={TIMEOUT_S}")
+    elif takes_timeout:
+        variables["GROUP_TIMEOUT_S"] = str(TIMEOUT_S)
     with behind_nat(2, LINK) as network, Cluster(folder, variables) as cluster:
         machines = start_hosts(cluster, network, *options)
         victim, other = machines[host], machines[1 - host]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Mapping
 from statistics import fmean
@@ -99,6 +100,33 @@ def overhead(results: Mapping[str, Result]) -> str:
     """Tabulates the cost of the wrapper."""
     rows = [[bar["what"], format_value(bar["value"])] for bar in results["ddp_overhead"]["bars"]]
     return table([["what", "measured"], *rows])
+
+
+def switching(results: Mapping[str, Result]) -> str:
+    """Tabulates the checks of the choice between exact DDP and averaging."""
+    rows = [["what", "measured", "bar"]]
+    for bar in results["ddp_switching"]["bars"]:
+        missed = ", missed" if bar["holds"] is False else ""
+        rows.append([bar["what"], format_value(bar["value"]) + bar["unit"], bar["bar"] + missed])
+    return table(rows)
+
+
+def cases(results: Mapping[str, Result]) -> str:
+    """Tabulates the range of the losses of each hard case over its seeds."""
+    by_case: dict[str, list] = {}
+    for name, run in results["ddp_cases"]["figures"]["runs"].items():
+        by_case.setdefault(re.sub(r",SEED=\d+|\.py", "", name), []).append(run)
+    rows = [["program", "seeds", "DDP", "`lasgd`", "steps that were averaged"]]
+    for name, runs in sorted(by_case.items()):
+        row = [f"`{name}`", str(len(runs))]
+        for method in ("ddp", "lasgd"):
+            losses = [run[method][0] for run in runs if run[method]]
+            row.append(f"{min(losses):.3f} to {max(losses):.3f}" if losses else "stops")
+        last_lines = " ".join(line for run in runs for line in run["messages"][0]).replace(",", "")
+        steps = sum(map(int, re.findall(r"(\d+) steps took", last_lines)))
+        averaged = sum(map(int, re.findall(r"(\d+) were averaged", last_lines)))
+        rows.append([*row, f"{100 * averaged / max(1, steps):.0f} %"])
+    return table(rows)
 
 
 def launcher(results: Mapping[str, Result]) -> str:

@@ -7,6 +7,7 @@ it ends by itself.
 import itertools
 import os
 import time
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -14,7 +15,8 @@ import torch.distributed as dist
 MARKER = b"AMARKERB"
 SETTLED_STEPS = 30
 
-dist.init_process_group("gloo")
+timeout_s = float(os.environ.get("GROUP_TIMEOUT_S", 1800))
+dist.init_process_group("gloo", timeout=timedelta(seconds=timeout_s))
 rank = dist.get_rank()
 marked = torch.frombuffer(bytearray(64 * MARKER), dtype=torch.float32)
 module = torch.nn.Linear(128, 128)

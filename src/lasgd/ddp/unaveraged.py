@@ -30,6 +30,7 @@ class ChangeWatch:
     def __init__(self, read: Callable[[], Sequence[Tensor]], leaders: Sequence[int]):
         """`read` returns the tensors, in the same order on all ranks."""
         self._read = read
+        self._count = len(read())
         self._passes = 0
         self._copies: deque[list[HostCopy]] = deque()
         self._previous: dict[int, int] = {}
@@ -54,7 +55,7 @@ class ChangeWatch:
         for first, *others in self._collator.add({rank: s.buffers for rank, s in statuses.items()}):
             for other in others:
                 different.update(index for index, _ in set(first) ^ set(other))
-        return different & self._previous.keys()
+        return {index for index in different if 0 <= index < self._count}
 
 
 def read_buffer(module: nn.Module, key: str) -> Tensor:

@@ -178,4 +178,6 @@ class PersistenceTest:
             cosine = float(np.vdot(vector, earlier) / (norms or 1))
             self.evidence = max(0.0, self.evidence + min(1.0, cosine / MAX_COSINE - 1))
         self._vectors.append(vector)
-        return self.evidence > THRESHOLD * math.log(self._length)
+        threshold = THRESHOLD * math.log(self._length)
+        self.evidence = min(self.evidence, threshold + 1)  # so that it soon fades with its cause
+        return self.evidence > threshold
