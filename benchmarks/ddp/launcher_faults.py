@@ -30,7 +30,7 @@ FAULTS = {  # the exit code, and whether the fault is noticed only after the tim
     "kill rank": (137, False),
     "exception": (1, False),
     "Ctrl-C": (130, False),
-    "kill launcher": (1, False),
+    "kill launcher": (1, True),
     "freeze rank": (1, True),
     "freeze host": (1, True),
     "partition": (1, True),
@@ -92,7 +92,7 @@ def run_fault(fault: str, seed: int, folder: Path) -> dict:
     options = [f"--max-restarts={restarts}", "--wait=40"]
     if takes_timeout and host == restarts:
         options.append(f"--timeout={TIMEOUT_S}")
-    elif takes_timeout:
+    elif takes_timeout and fault != "kill launcher":  # whose closed connections must suffice
         variables["GROUP_TIMEOUT_S"] = str(TIMEOUT_S)
     with behind_nat(2, LINK) as network, Cluster(folder, variables) as cluster:
         machines = start_hosts(cluster, network, *options)

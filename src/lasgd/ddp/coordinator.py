@@ -348,9 +348,10 @@ class Coordinator:
         self._optimizers.begin_averaging(found)
         self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say)
         self.gradients = GradientComparison(self._engine.averaged, self.cluster.leaders)
+        self._lockstep.may_differ = True
         self._move(Event.SUITABLE)
         self._has_explained = True
-        self._say(f"averaging in the background, because {reason}. {self._engine.rule}".strip())
+        self._say(f"averaging in the background, because {reason}{self._engine.rule}")
 
     def wait_equalized(self, reduction: Reduction) -> None:
         """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""

@@ -66,7 +66,7 @@ class Engine:
     ):
         """Connects, and gives all ranks the weights of rank 0. Collective."""
         self.rule = ""
-        """What is done to the optimizers at the start, as a sentence. Only rank 0 knows it."""
+        """What is done to the optimizers at the start, as the end of a line. Only rank 0 has it."""
         self._say = say
         model = _combine(reductions, optimizers)
         slots = FlatLayout(model).slots
@@ -142,7 +142,7 @@ class Engine:
             self._say(description)
         else:
             sentence = description[0].upper() + description[1:]
-            self.rule = f"{sentence}. {VARIABLE}=unchanged leaves the optimizer as it is"
+            self.rule = f". {sentence}. {VARIABLE}=unchanged leaves the optimizer as it is"
 
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""

@@ -101,6 +101,8 @@ class Lockstep:
     """Exchanges the statuses over `peers`, of which it takes ownership."""
 
     def __init__(self, peers: Peers, leaders: Sequence[int], timeout_s: float):
+        self.may_differ = False
+        """Whether the ranks have been averaged, and so may have decided differently."""
         self._peers = peers
         self._timeout_s = timeout_s
         self._wait_timeout_s = group_timeout_s(dist.group.WORLD)
@@ -113,6 +115,7 @@ class Lockstep:
         self._pending = 0  # the number of this rank's statuses that have not been compared
         self._passes = 0  # the number of passes that have been compared
         self._collectives = count_default_collectives()
+        self._are_counts_equal = True
         self._silent: set[int] = set()
         self._ended: set[int] = set()
         self.failure = ""
@@ -148,6 +151,8 @@ class Lockstep:
                     statuses = {rank: queue.popleft() for rank, queue in self._queues.items()}
                     compared.append(statuses)
                     self._pending -= 1
+                    # Gloo also counts point-to-point messages, which need not be equal.
+                    self._are_counts_equal &= len({s.collectives for s in statuses.values()}) == 1
                     self._fail(find_disagreement(statuses, self._passes))
                     self._passes += statuses[0].event == "pass"
                 elif timeout_s is None:
@@ -216,7 +221,8 @@ class Lockstep:
                 if message is not None:
                     self._receive(self._ranks[message.source], bytes(message))
                 problem = self._find_frozen(links if tick_s > awake_s else {})
-                problem = problem or self._find_blocked()
+                if self.may_differ and self._are_counts_equal:
+                    problem = problem or self._find_blocked()
                 suspicious_s = suspicious_s + TICK_S if problem and not message else 0.0
                 if suspicious_s > CONFIRM_S:
                     self._fail(problem)
