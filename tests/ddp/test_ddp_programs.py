@@ -252,7 +252,7 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
     ranks = run("unlike_data", machines=machines)
     assert ranks[0].result == ranks[-1].result
     assert ranks[0].result["loss"] < 1.05 * run("unlike_data", None, machines)[0].result["loss"]
-    assert re.search("continuing as exact DDP.*unlike data", ranks[0].output)
+    assert re.search("continuing as exact DDP.*same direction\n.*unlike data", ranks[0].output)
 
 
 @pytest.mark.parametrize(
@@ -263,7 +263,10 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
         ("optimizer_that_communicates_later", "continuing as exact DDP.*communicates"),
         ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
         ("body_updated_by_hand", "continuing as exact DDP.*keep changing"),
-        ("unlike_data_with_an_unused_head", "continuing as exact DDP.*unlike data"),
+        (
+            "unlike_data_with_an_unused_head",
+            "continuing as exact DDP.*same direction\n.*unlike data",
+        ),
         ("exact_beside_another_wrapper", "All were exact"),
     ],
 )

@@ -42,9 +42,10 @@ ALIKE_WINDOWS = 16
 END_WAIT_S = 2.0
 """A rank that has ended waits for a slower rank as long as that rank makes a pass this often."""
 
+OPPOSED = "the gradients of the ranks keep differing in the same direction"
 UNLIKE_DATA = (
-    "the gradients of the ranks keep differing in the same direction, as with unlike data. Shuffle "
-    "the data across the ranks to average"
+    "the ranks have unlike data, since their gradients differ even with equal weights. Shuffle the "
+    "data across the ranks to average"
 )
 NO_EVIDENCE = (
     "the ranks have no dense gradient in common, so unlike data cannot be detected. Make sure that "
@@ -238,16 +239,20 @@ class Coordinator:
     ) -> None:
         gradients.compare(statuses)
         if not self._engine:
-            if gradients.alike_windows >= ALIKE_WINDOWS * self._choice.fallbacks:
+            if gradients.is_unlike:
+                self._say(UNLIKE_DATA)
+            elif gradients.alike_windows >= ALIKE_WINDOWS * self._choice.fallbacks:
                 self._move(Event.ALIKE)
         elif gradients.lacks_evidence:
             self._say(NO_EVIDENCE)
             self.gradients = None
         elif gradients.is_unlike and mode == "averaging":
-            self._say(f"the result may be worse than DDP's, because {UNLIKE_DATA}")
+            self._say(f"the result may be worse than DDP's, because {OPPOSED}")
             self.gradients = None
         elif gradients.is_unlike:
-            self._move(Event.UNLIKE, UNLIKE_DATA)
+            # The replicas may be the cause, if the loss spans all ranks. Exact steps will tell.
+            gradients.restart_test()
+            self._move(Event.UNLIKE, OPPOSED)
 
     # Switching
 

@@ -50,6 +50,11 @@ class GradientComparison:
         self._collator = Collator[Signs](leaders)
         self._test = PersistenceTest()
 
+    def restart_test(self) -> None:
+        """Discards the evidence so far."""
+        self._test = PersistenceTest()
+        self.is_unlike = False
+
     def add_gradient(self, parameter: Tensor) -> None:
         """Samples a parameter's gradient, if it is the chosen one."""
         gradient = parameter.grad
