@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,6 +16,8 @@ from torch.utils.checkpoint import checkpoint
 
 import lasgd
 from lasgd.core.status.health import PersistenceTest
+from lasgd.ddp.handshake import AllReduceCost
+from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
 from lasgd.ddp.monitor import Monitor
 from lasgd.ddp.optimizers import StepRates
@@ -99,6 +102,37 @@ def test_an_iteration_has_a_pass_of_each_wrapper():
     timer = IterationTimer(torch.device("cpu"))
     begins = [timer.begins_iteration(wrapper) for wrapper in [1, 1, 2] * 4]
     assert begins[3:] == [True, False, False] * 3
+
+
+@pytest.mark.parametrize(("link_bytes_per_s", "is_faster"), [(1e5, False), (1e7, True)])
+def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
+    monkeypatch, link_bytes_per_s, is_faster
+):
+    now_s = sent_bytes = 0.0
+    monkeypatch.setattr("lasgd.ddp.link_share.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr("lasgd.ddp.link_share.limit_sending_rate", lambda *_: None)
+    cluster = SimpleNamespace(is_fast=False, relay="", nodes=[[0], [1]], cost=AllReduceCost(0, 1e5))
+    messenger = SimpleNamespace(max_relayed_bytes_per_s=0.0)
+    share = LinkShare(cluster, SimpleNamespace(contacts=[], world_size=2, messenger=messenger))
+    answers, limited_steps = [], 0
+    for step in range(1, 2001):  # two minutes
+        now_s += 0.06
+        sent_bytes += 0.06 * min(link_bytes_per_s, messenger.max_relayed_bytes_per_s)
+        answers.append(share.add_step(step, sent_bytes))
+        limited_steps += messenger.max_relayed_bytes_per_s < 1e5
+    assert any(answers) == is_faster and limited_steps > 1500
+
+
+def test_a_line_is_printed_every_five_minutes(monkeypatch, capsys):
+    now_s = 1.0
+    monkeypatch.setattr("lasgd.ddp.monitor.time.perf_counter", lambda: now_s)
+    monitor = Monitor([[0], [1]], is_speaker=True)
+    monitor.start_clock()
+    for _ in range(350):
+        now_s += 2.0
+        monitor.add_step()
+    first, second = capsys.readouterr().err.splitlines()
+    assert "step 151 after 5.0 min: 2.0 s per step" in first and second.endswith("exact DDP")
 
 
 def describe_run(computed_s: np.ndarray) -> str:

@@ -98,6 +98,11 @@ def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
     assert 15 < float(re.findall("slower than the others, by (.*) ms", first.output)[0]) < 40
 
 
+def test_the_time_that_ddp_waits_for_a_slow_rank_is_measured(run):
+    fast, slow = (rank.result["stats"] for rank in run("slow_rank", "real", LASGD_DDP="exact"))
+    assert fast["lasgd/waited_s"] - slow["lasgd/waited_s"] == pytest.approx(200 * 0.02, rel=0.5)
+
+
 def test_all_ranks_use_the_learning_rate_of_rank_0_with_one_warning(run):
     first, second = run("own_learning_rate")
     assert second.result["loss"] < 1.05 * run("plain", None)[0].result["loss"]

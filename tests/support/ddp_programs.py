@@ -145,7 +145,8 @@ def unused_parameters():
 
 
 def slow_rank():
-    return Training().run(lambda step: time.sleep(2 * STEP_S * RANK))
+    result = Training().run(lambda step: time.sleep(2 * STEP_S * RANK))
+    return result | {"stats": lasgd.stats()}
 
 
 def one_rank_overflows():
@@ -707,7 +708,7 @@ def with_waits_for_the_link(timer, kind, end_iteration=IterationTimer.end_iterat
 
 
 if __name__ == "__main__":
-    if "LINK_BYTES_PER_S" in os.environ:
+    if os.environ.get("LINK_BYTES_PER_S", "real") != "real":
         Handshake.wait_cost = lambda handshake: link_cost()
         IterationTimer.end_iteration = with_waits_for_the_link
     dist.init_process_group(
