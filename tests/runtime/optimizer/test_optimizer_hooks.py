@@ -471,8 +471,10 @@ def test_a_rank_that_has_recovered_from_nan_starts_its_optimizer_afresh_and_cont
 
     def rank(r):
         model = small_model()
-        options = {"lr": 1e-3, **({"momentum": 0.9} if name == "SGD" else {})}
-        optimizer = getattr(torch.optim, name)(model.parameters(), **options)
+        # Rprop's steps would grow exponentially, which counts as divergence if the scheduler gives
+        # one rank enough steps between two rounds.
+        options = {"SGD": {"momentum": 0.9}, "Rprop": {"step_sizes": (1e-6, 1e-3)}}.get(name, {})
+        optimizer = getattr(torch.optim, name)(model.parameters(), lr=1e-3, **options)
         with lasgd.attach(
             model,
             optimizer,
