@@ -127,9 +127,15 @@ def ordinary_bars(runs: Runs) -> Iterator[Bar]:
             wait_s = round(passes) * float(value) / (1000 if unit == "ms" else 1)
             waits.append(abs(wait_s / (run["ddp_s"] - run["unlimited_s"]) - 1))
     yield Bar(
-        f"{len(totals)} programs: worst error of DDP's printed time", max(totals), at_most=0.25
+        f"{len(totals)} programs: worst error of DDP's printed time",
+        max(totals, default=None),
+        at_most=0.25,
     )
-    yield Bar(f"{len(waits)} programs: worst error of the printed wait", max(waits), at_most=0.25)
+    yield Bar(
+        f"{len(waits)} programs: worst error of the printed wait",
+        max(waits, default=None),
+        at_most=0.25,
+    )
 
 
 def bars(runs: Runs) -> Iterator[Bar]:

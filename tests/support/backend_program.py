@@ -175,7 +175,7 @@ def main():
         dist.destroy_process_group()
         dist.init_process_group(backend)
         check_beyond_gloo()
-    assert dist.get_backend() == backend  # programs such as Ignite check it
+    assert dist.get_backend() in (backend, "gloo")  # programs such as Ignite check it
     print(f"backend {dist.group.WORLD.name()}")
     dist.barrier()
     dist.destroy_process_group()

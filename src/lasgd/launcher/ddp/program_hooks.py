@@ -79,9 +79,10 @@ class _ProgramHooks:
         backend = dist.distributed_c10d.get_backend(group)
         if backend != "lasgd":
             return backend
-        return dist.Backend(
-            self._backend or ("nccl" if self._torch.cuda.is_available() else "gloo")
-        )
+        # PyTorch itself calls this function, and would fail to find an NCCL that it lacks.
+        if not (dist.is_nccl_available() and self._torch.cuda.is_available()):
+            return dist.Backend.GLOO
+        return dist.Backend(self._backend or "nccl")
 
     def _initialize(self, *args: Any, **kwargs: Any) -> None:
         launch = self._launch
