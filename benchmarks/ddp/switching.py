@@ -123,8 +123,7 @@ def ordinary_bars(runs: Runs) -> Iterator[Bar]:
         if "ddp_s" in run:
             totals.append(abs(run["estimate_s"] / run["ddp_s"] - 1))
             value, unit = re.findall(r"waits about (\S+) (m?s)", run["messages"][0])[0]
-            passes = run["stats"]["lasgd/steps"] * run["step_s"] / run["stats"]["lasgd/elapsed_s"]
-            wait_s = round(passes) * float(value) / (1000 if unit == "ms" else 1)
+            wait_s = float(value) / (1000 if unit == "ms" else 1)
             waits.append(abs(wait_s / (run["ddp_s"] - run["unlimited_s"]) - 1))
     yield Bar(
         f"{len(totals)} programs: worst error of DDP's printed time",
