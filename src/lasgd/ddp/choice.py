@@ -94,9 +94,8 @@ class Choice:
         self._cost_lifetime = 0  # the iterations for which that cost still counts
         self._leads_s: list[float] = []
         self._evidence = 0.0  # as a share of the evidence that is needed
-        self._exact: deque[tuple[float, float]] = deque(
-            maxlen=TRIAL_ITERATIONS
-        )  # duration and wait
+        # The duration and the wait of the exact iterations that have given the current evidence.
+        self._exact = deque[tuple[float, float]](maxlen=TRIAL_ITERATIONS)
         self._averaged_s: list[float] = []
 
     @property
@@ -167,7 +166,8 @@ class Choice:
             self.wait_s = fmean(wait_s for _, wait_s in self._exact)
         else:
             self._exact.clear()
-        self._evidence = min(1.0, max(0.0, self._evidence + min(0.5, evidence)))
+        total = self._evidence + min(0.5, evidence)
+        self._evidence = min(1.0, max(0.0, total))
 
     def next_event(self, is_forced: bool) -> Event | None:
         """Counts a pass, and returns the event that follows from the measurements, if any."""

@@ -157,12 +157,13 @@ class Coordinator:
 
         # While they are exact, the ranks wait for each other in the all-reduce anyway.
         lead = LEAD if self._engine else timer.wrapper_count
+        if self._passes <= FIRST_PASSES:
+            lead = 0
         self._lockstep.send(self._status(times, reduction))
         with timer.waiting():
-            compared = self._lockstep.wait_compared(lead if self._passes > FIRST_PASSES else 0)
+            compared = self._lockstep.wait_compared(lead)
         for statuses in compared:
             self._add_times(statuses)
-        for statuses in compared:
             self._wait_followed(statuses, reduction)
         if reduction not in self._reductions:  # it is trained along with a newer wrapper
             self._reductions.append(reduction)
@@ -261,7 +262,7 @@ class Coordinator:
         self._choice.move(event)
         if reason and self._engine:
             self._say(f"continuing as exact DDP {_EQUALIZED}, because {reason}")
-        elif reason and not (self._has_explained and self._choice.fallbacks):
+        elif reason and not self._choice.fallbacks:  # a fallback has given its reason already
             self._say(f"using exact DDP, because {reason}")
         self._has_explained |= bool(reason)
         if event is Event.NEVER:  # the ranks no longer exchange their learning rates
@@ -285,9 +286,11 @@ class Coordinator:
         if never:
             self._say(f"using exact DDP, because {never}")
         elif event := self._choice.next_event(is_forced):
+            reason = ""
             if event is Event.NO_FASTER:
-                self.monitor.totals.saved_s = self._earlier_saved_s
-            self._move(event, "averaged steps were no faster" if event is Event.NO_FASTER else "")
+                reason = "averaged steps were no faster"
+                self.monitor.totals.saved_s = self._earlier_saved_s  # the trial has saved nothing
+            self._move(event, reason)
         if self._choice.state is State.CHECKING:
             self._kind = "switch"
             with unfrozen(self._reductions):
@@ -356,7 +359,10 @@ class Coordinator:
         self._lockstep.may_differ = True
         self._move(Event.SUITABLE)
         self._has_explained = True
-        self._say(f"averaging in the background, because {reason}{self._engine.rule}")
+        line = f"averaging in the background, because {reason}"
+        if self._engine.rule:
+            line += f". {self._engine.rule}"
+        self._say(line)
 
     def wait_equalized(self, reduction: Reduction) -> None:
         """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""

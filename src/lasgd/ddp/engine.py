@@ -66,23 +66,21 @@ class Engine:
     ):
         """Connects, and gives all ranks the weights of rank 0. Collective."""
         self.rule = ""
-        """What is done to the optimizers at the start, as the end of a line. Only rank 0 has it."""
+        """What is done to the optimizers at the start. Only rank 0 has this description."""
         self._say = say
         model = _combine(reductions, optimizers)
-        slots = FlatLayout(model).slots
-        cluster.wait_broadcast([slot.tensor() for slot in slots], "the weights")
+        self.averaged = [slot.tensor() for slot in FlatLayout(model).slots]
+        cluster.wait_broadcast(self.averaged, "the weights")
         peers = cluster.wait_new_peers()
         plan = _wait_plan(cluster, peers, model, optimizers)
         plan = replace(plan, warn=report, inform=self._describe_rule)
         self.link_share = LinkShare(cluster, peers)
         self._is_link_faster = False
 
-        stepped = set(optimizer_parameters(optimizers))
-        synchronized = [parameter for each in reductions for parameter in each.parameters]
-        self.averaged = [parameter for parameter in synchronized if parameter in stepped]
-        self._buffers = [
-            (each, *item) for each in reductions for item in each.find_buffers().items()
-        ]
+        self._buffers = []
+        for reduction in reductions:
+            for name, place in reduction.find_buffers().items():
+                self._buffers.append((reduction, name, place))
         self._buffer_watch = ChangeWatch(
             lambda: [read_buffer(*place) for _, _, place in self._buffers], cluster.leaders
         )
@@ -110,7 +108,8 @@ class Engine:
         problem = status.problem
         if self._context.lifecycle.failure or self._context.run_state.end:
             problem = f"averaging has stopped ({self._context.lifecycle.failure or 'on request'})"
-        is_faster, self._is_link_faster = self._is_link_faster, False
+        is_faster = self._is_link_faster
+        self._is_link_faster = False
         buffers = self._buffer_watch.add_pass() if self._buffers else []
         return status._replace(problem=problem, is_link_faster=is_faster, buffers=buffers)
 
@@ -142,7 +141,7 @@ class Engine:
             self._say(description)
         else:
             sentence = description[0].upper() + description[1:]
-            self.rule = f". {sentence}. {VARIABLE}=unchanged leaves the optimizer as it is"
+            self.rule = f"{sentence}. {VARIABLE}=unchanged leaves the optimizer as it is"
 
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
@@ -188,16 +187,15 @@ def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -
     names = {}
     for index, reduction in enumerate(reductions):
         suffix = f" of wrapper {index}" if index else ""
-        own = {parameter: name for name, parameter in reduction.module.named_parameters()}
-        names |= {
-            each: own.get(each, f"{i}") + suffix for i, each in enumerate(reduction.parameters)
-        }
+        current_names = {each: name for name, each in reduction.module.named_parameters()}
+        for position, parameter in enumerate(reduction.parameters):
+            names[parameter] = current_names.get(parameter, str(position)) + suffix
+
     stepped = dict.fromkeys(optimizer_parameters(optimizers))
+    averaged = {name: each for each, name in names.items() if each in stepped}
     local = {f"local {index}": each for index, each in enumerate(stepped) if each not in names}
     model: Any = nn.Module()
-    model._parameters.update(
-        {name: each for each, name in names.items() if each in stepped} | local
-    )
+    model._parameters.update(averaged | local)
     model._ddp_params_and_buffers_to_ignore = list(local)
     return model
 

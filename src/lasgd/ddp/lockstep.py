@@ -152,7 +152,8 @@ class Lockstep:
                     compared.append(statuses)
                     self._pending -= 1
                     # Gloo also counts point-to-point messages, which need not be equal.
-                    self._are_counts_equal &= len({s.collectives for s in statuses.values()}) == 1
+                    counts = {status.collectives for status in statuses.values()}
+                    self._are_counts_equal &= len(counts) == 1
                     self._fail(find_disagreement(statuses, self._passes))
                     self._passes += statuses[0].event == "pass"
                 elif timeout_s is None:
@@ -191,7 +192,8 @@ class Lockstep:
 
     def _lost(self) -> str:
         for rank, link in self._peers.links().items():
-            if self._pending and link.has_exited and self._queues.get(rank) == deque():
+            is_awaited = self._pending and rank in self._queues and not self._queues[rank]
+            if is_awaited and link.has_exited:
                 return (
                     f"rank {rank} was killed or has crashed. As under DDP, the run needs all "
                     "ranks. See the log of that rank, and resume from the program's checkpoint"
@@ -251,7 +253,7 @@ class Lockstep:
                 return (
                     f"rank {rank} has not responded for {self._timeout_s:g} s, so it is frozen or "
                     "cut off. Check its machine and resume from the program's checkpoint, or "
-                    "raise the timeout"
+                    "raise the process group's timeout and any LASGD_DDP_TIMEOUT_S or --timeout"
                 )
             if link.silent_s > SILENT_S and rank not in self._silent:
                 self._silent.add(rank)

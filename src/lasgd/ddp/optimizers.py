@@ -50,10 +50,10 @@ class Check(NamedTuple):
     must_wait: bool
     """Whether only further exact steps can show if the optimizers are suitable."""
     has_scaler: bool
-    parameters: int
-    """A checksum of the positions of the parameters that the optimizers update."""
     families: str
     family_error: str
+    parameters: int = 0
+    """A checksum of the positions of the parameters that the optimizers update."""
 
 
 class OptimizerWatch:
@@ -183,8 +183,9 @@ class OptimizerWatch:
             obstacle = "several optimizers update the same parameters"
         elif not is_forced and not family_error:
             obstacle = obstacle or _find_unknown(found)
-        has_scaler = any(getattr(each, "_enabled", False) for each in instances)
-        return found, Check(obstacle, must_wait, has_scaler, 0, named, family_error)
+        scalers = [each for each in instances if isinstance(each, torch.GradScaler)]
+        has_scaler = any(getattr(each, "_enabled", False) for each in scalers)
+        return found, Check(obstacle, must_wait, has_scaler, named, family_error)
 
     def _record(self, optimizer: Optimizer) -> _Record:
         return self._records.setdefault(optimizer, _Record())

@@ -45,7 +45,7 @@ class Reduction:
         on_cpu_bytes = sum(each.nbytes for each in self.parameters if each.is_cpu)
         self.averaging_cost_s = ROUND_S + on_cpu_bytes / CPU_BYTES_PER_S
         self.first_forward_s: float | None = None
-        """The time of the first forward pass, until the coordinator has used it."""
+        """When the first forward pass began: None before it, and 0 after the first pass."""
         self.different_buffers: dict[str, tuple[nn.Module, str]] = {}
         """The buffers that are broadcast while averaging, each with its module and its key."""
         self.shares_buffers = vars(wrapper).get("forward_sync_buffers")
