@@ -152,10 +152,10 @@ def test_momentum_of_both_that_nobody_means_is_refused():
     registry.find("diloco").check_momentum(0.9)
 
 
-def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum():
+def test_a_round_that_overwrites_the_mean_and_returns_its_update_gives_the_same_momentum():
     draw = torch.Generator().manual_seed(0)
     alone, sharing = replica_with([0.0] * 6, fragments=2), replica_with([0.0] * 6, fragments=2)
-    made = sharing.store.share_mean()
+    made = sharing.latest_mean.values
     for _ in range(12):
         for _ in range(2):
             means = torch.randn(6, generator=draw, dtype=torch.float64)
@@ -164,9 +164,14 @@ def test_a_mean_that_is_shared_with_its_maker_gives_the_same_momentum():
                 sent = replica.snapshot(fragment)
                 part = slice(fragment.begin, fragment.end)
                 if replica is sharing:
-                    # as its maker does: before the correction, where it lies
-                    made[part].copy_(means[part])
-                    replica.correct(fragment, sent, AllReduceResult(made[part]), 0.5)
+                    update = means[part] - made[part]
+                    outcome = AllReduceResult(
+                        made[part].copy_(means[part]),
+                        add_update=lambda target, momenta, update=update: target.add_(
+                            update, alpha=momenta[0][1]
+                        ),
+                    )
+                    replica.correct(fragment, sent, outcome, 0.5)
                 else:
                     replica.correct(fragment, sent, AllReduceResult(means[part].clone()), 0.5)
                 replica.merge()

@@ -177,8 +177,9 @@ class DeviceMemory(NamedTuple):
     capacity_bytes: int
     """The memory that the process could allocate in total, which excludes the memory of other
     processes."""
-    peak_reserved_bytes: int
-    """The most memory that the process's allocator has held, including cached blocks."""
+    peak_bytes: int
+    """The most memory that tensors have taken. Cached blocks do not count, because the allocator
+    releases them when it runs out of memory."""
 
 
 def read_memory(device: torch.device) -> DeviceMemory | None:
@@ -195,7 +196,7 @@ def read_memory(device: torch.device) -> DeviceMemory | None:
         return None
     return DeviceMemory(
         capacity_bytes=free_bytes + module.memory_reserved(device),
-        peak_reserved_bytes=module.max_memory_reserved(device),
+        peak_bytes=module.max_memory_allocated(device),
     )
 
 
@@ -248,6 +249,16 @@ def create_event(device: torch.device) -> Any:
         # A waiting thread then sleeps instead of spinning, which `torch.Event` does not offer.
         return torch.cuda.Event(blocking=True)
     return _module(device).Event()
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Returns whether the calling thread's operations on `device` are being captured in a graph."""
+    if not has_streams(device):
+        return False
+    query = getattr(
+        _module(device), "is_current_stream_capturing", None
+    )  # older XPU builds lack it
+    return query is not None and query()
 
 
 def wait_event(event: Any) -> None:

@@ -111,3 +111,12 @@ def escape_controls(text: str) -> str:
     Bidirectional overrides and the surrogates of undecodable file names are escaped too.
     """
     return _CONTROL_CHARACTERS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+
+
+def format_bytes(n_bytes: float) -> str:
+    """Formats an amount of memory in a unit that suits it.
+
+    >>> format_bytes(1_234_567), format_bytes(4e9)
+    ('1.2 MB', '4.0 GB')
+    """
+    return f"{n_bytes / 1e9:.1f} GB" if n_bytes >= 1e9 else f"{n_bytes / 1e6:.1f} MB"

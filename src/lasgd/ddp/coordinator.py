@@ -6,6 +6,7 @@ for all its wrappers, because they share the link.
 
 from __future__ import annotations
 
+import gc
 import os
 import threading
 import time
@@ -17,6 +18,8 @@ from zlib import crc32
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.common.devices import is_capturing
+from lasgd.common.errors import ConfigurationError
 from lasgd.common.protocol import Count, Seconds
 from lasgd.ddp import optimizers
 from lasgd.ddp.choice import MIN_SHARE, Choice, Event, State
@@ -29,9 +32,10 @@ from lasgd.ddp.notices import format_duration
 from lasgd.ddp.optimizers import OptimizerWatch
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import IterationTimer, IterationTimes, Kind
+from lasgd.ddp.unaveraged import sampled_checksum
 from lasgd.ddp.unlike_data import GradientComparison
-from lasgd.runtime.membership.broadcast import digest
 from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
+from lasgd.runtime.workers import CAPTURED_STEP
 
 FIRST_PASSES = 3
 """In the first passes of a training, no rank may lead, so that all decide without a delay."""
@@ -125,6 +129,13 @@ class Coordinator:
         """Makes the run exact, and stops comparing the passes of the ranks."""
         self._move(Event.NEVER, "the program uses join() for uneven inputs")
 
+    def allow_capture(self) -> None:
+        """Makes the run exact. Raises ConfigurationError if it has been averaged already."""
+        # Replicas cannot be made equal during a capture, which only records operations.
+        if self._engine or self._choice.fallbacks:
+            raise ConfigurationError(f"rank {self.cluster.rank}: {CAPTURED_STEP}")
+        self._move(Event.NEVER, "the program captures its training step in a CUDA graph")
+
     @property
     def _parameters(self) -> list[Tensor]:
         return [parameter for each in self._reductions for parameter in each.parameters]
@@ -181,7 +192,9 @@ class Coordinator:
 
     def _on_step(self, steps: int) -> None:
         """Counts a step of an optimizer that has now taken `steps`."""
-        if self._has_new_pass:
+        if self._reductions and is_capturing(self._reductions[0].parameters[0].device):
+            self.allow_capture()
+        elif self._has_new_pass:
             self._has_new_pass = False
             self.monitor.add_step()
             if self.gradients:
@@ -222,14 +235,15 @@ class Coordinator:
             else:
                 self._engine.share_buffers(statuses)
         if self._engine and any(status.is_link_faster for status in statuses.values()):
-            self._wait_link_measured(self._engine, reduction)
+            self._wait_link_measured(reduction)
         if self.gradients:
             self._compare_gradients(self.gradients, statuses, reduction.mode)
 
-    def _wait_link_measured(self, engine: Engine, reduction: Reduction) -> None:
+    def _wait_link_measured(self, reduction: Reduction) -> None:
+        assert self._engine is not None
         before_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
         self.cluster.cost = Handshake(reduction.wrapper).wait_cost()
-        engine.link_share.update()
+        self._engine.link_share.update()
         self._choice.wait_s *= self.cluster.cost.duration_s(reduction.gradient_bytes) / before_s
         is_useless = self._choice.wait_s < MIN_SHARE / 2 * self.monitor.totals.step_s
         if reduction.mode == "auto" and all(self.cluster.wait_gathered("a vote", is_useless, bool)):
@@ -316,12 +330,13 @@ class Coordinator:
         if never:
             self._move(Event.NEVER)
         elif not self._has_explained:
-            self._say("using exact DDP, because averaging would save little so far")
+            line = "using exact DDP, because averaging would save little so far"
+            self._say(". ".join([line, *self.cluster.describe_limit()]))
         # If the ranks have resumed from their own replicas, exact DDP would keep their weights
         # different. A program that asks for exact DDP or has its own hook may want that.
         is_exempt = reduction.find_obstacle() or self.monitor.totals.averaged_steps
-        own = "" if is_exempt else "".join(map(digest, reduction.parameters))
-        if len(set(self.cluster.wait_gathered("the replicas", own, str))) > 1:
+        own = 0 if is_exempt else sampled_checksum(reduction.parameters)
+        if len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1:
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
             self._optimizers.wait_equalized(self._parameters)
 
@@ -354,15 +369,11 @@ class Coordinator:
         self.has_scaler = check.has_scaler
         self._earlier_saved_s = self.monitor.totals.saved_s
         self._optimizers.begin_averaging(found)
-        self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say)
+        self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say, reason)
         self.gradients = GradientComparison(self._engine.averaged, self.cluster.leaders)
         self._lockstep.may_differ = True
         self._move(Event.SUITABLE)
         self._has_explained = True
-        line = f"averaging in the background, because {reason}"
-        if self._engine.rule:
-            line += f". {self._engine.rule}"
-        self._say(line)
 
     def wait_equalized(self, reduction: Reduction) -> None:
         """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""
@@ -377,6 +388,9 @@ class Coordinator:
             self._kind = "switch"
             self.monitor.totals.sent_bytes += engine.sent_bytes
             engine.close()
+            # Its parts refer to each other, and exact DDP or the next engine may need their memory.
+            del engine
+            gc.collect()
         for reduction in self._reductions:
             reduction.node_group = None
 

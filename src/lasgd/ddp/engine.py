@@ -63,17 +63,21 @@ class Engine:
         reductions: Sequence[Reduction],
         optimizers: Sequence[Optimizer],
         say: Callable[[str], None],
+        reason: str,
     ):
-        """Connects, and gives all ranks the weights of rank 0. Collective."""
-        self.rule = ""
-        """What is done to the optimizers at the start. Only rank 0 has this description."""
+        """Connects, and gives all ranks the weights of rank 0. Collective.
+
+        It prints the first line, with `reason`, once it knows where the averages are.
+        """
+        self._first_line = [f"averaging in the background, because {reason}"]
+        self._cluster = cluster
         self._say = say
         model = _combine(reductions, optimizers)
         self.averaged = [slot.tensor() for slot in FlatLayout(model).slots]
         cluster.wait_broadcast(self.averaged, "the weights")
         peers = cluster.wait_new_peers()
         plan = _wait_plan(cluster, peers, model, optimizers)
-        plan = replace(plan, warn=report, inform=self._describe_rule)
+        plan = replace(plan, warn=report, inform=self._inform)
         self.link_share = LinkShare(cluster, peers)
         self._is_link_faster = False
 
@@ -102,6 +106,11 @@ class Engine:
         self._stepped_s = time.perf_counter()
         self._context.interval_callbacks.append(self._wait_while_idle)
         workers.sync.wait_synchronized()
+        if cluster.rank == 0:
+            self._inform(f"{VARIABLE}=unchanged leaves the optimizer as it is")
+        if workers.placement.is_decided:
+            self._inform(workers.placement.describe())
+            self._say_first_line()
 
     def add_pass(self, status: Status) -> Status:
         """Returns the `status` of a pass with what the engine has noticed."""
@@ -136,15 +145,20 @@ class Engine:
         distance = math.hypot(*self._context.replica.recovery.drifts.copy().values())
         return controller.wire, bits, self._context.counters.staleness.recent_steps, distance
 
-    def _describe_rule(self, description: str) -> None:
-        if self.rule:
-            self._say(description)
+    def _inform(self, description: str) -> None:
+        if self._first_line:
+            self._first_line.append(description[0].upper() + description[1:])
         else:
-            sentence = description[0].upper() + description[1:]
-            self.rule = f"{sentence}. {VARIABLE}=unchanged leaves the optimizer as it is"
+            self._say(description)
+
+    def _say_first_line(self) -> None:
+        if self._first_line:
+            self._say(". ".join([*self._first_line, *self._cluster.describe_limit()]))
+            self._first_line = []
 
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
+        self._say_first_line()
         self._hooks.remove()
         self._resume_rounds(float("inf"))
         self._workers.close()
@@ -161,6 +175,8 @@ class Engine:
 
     def _after_step(self, skipped: int) -> None:
         self._workers.after_step(skipped)
+        if self._workers.placement.is_decided:
+            self._say_first_line()
         steps = self._context.counters.local_steps
         self._is_link_faster |= self.link_share.add_step(steps, self.sent_bytes)
         self._resume_rounds(time.perf_counter())

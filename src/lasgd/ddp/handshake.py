@@ -21,6 +21,8 @@ MAX_PROBE_BYTES = 2**24
 MIN_PROBE_S = 0.15
 PROBE_LATENCIES = 5
 """To measure the bandwidth, an all-reduce must take MIN_PROBE_S, and this many latencies."""
+MIN_BUSY_SHARE = 0.75
+"""A process that computes for this share of the largest probe counts as its bottleneck."""
 
 
 class AllReduceCost(NamedTuple):
@@ -28,6 +30,8 @@ class AllReduceCost(NamedTuple):
 
     latency_s: float
     bytes_per_s: float
+    is_cpu_bound: bool = False
+    """Whether a CPU has limited the throughput, and not the link."""
 
     def duration_s(self, n_bytes: int) -> float:
         """Returns the expected duration of an all-reduce of `n_bytes`."""
@@ -82,12 +86,16 @@ class Handshake:
         long_s = max(MIN_PROBE_S, PROBE_LATENCIES * latency_s)
         n_bytes = MIN_PROBE_BYTES
         while True:
+            begin_s, cpu_s = time.perf_counter(), time.process_time()
             duration_s = self._wait_timed(n_bytes)
             if duration_s > long_s:  # a busy machine must not look like a slow link
                 duration_s = min(duration_s, self._wait_timed(n_bytes))
             if duration_s > long_s or n_bytes >= MAX_PROBE_BYTES:
-                return AllReduceCost(latency_s, n_bytes / duration_s)
+                break
             n_bytes *= 2
+        is_busy = time.process_time() - cpu_s > MIN_BUSY_SHARE * (time.perf_counter() - begin_s)
+        is_cpu_bound = n_bytes >= MAX_PROBE_BYTES and any(self.wait_gathered(is_busy, bool))
+        return AllReduceCost(latency_s, n_bytes / duration_s, is_cpu_bound)
 
     def _wait_timed(self, n_bytes: int) -> float:
         values = torch.zeros(n_bytes // 4, dtype=torch.float32, device=self._device)

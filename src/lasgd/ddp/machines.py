@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import functools
 import os
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.common.errors import PeerError
 from lasgd.common.torch_distributed import gloo_build, group_timeout_s
+from lasgd.communication.backend.process_group import LoneGroup
 from lasgd.communication.backend.rank_environment import Launch
 from lasgd.communication.network import interfaces
 from lasgd.communication.network.messenger import Contact, Messenger
@@ -48,6 +49,8 @@ class Cluster:
         proposed = handshake.wait_gathered(os.urandom(16).hex(), str)
         self._secret = Secret.from_environment() or Secret(proposed[0])
         self._address = launch.address if launch else _wait_address(handshake)
+        if not self.relay:  # rounds replace the traffic of the program's own backend
+            self._address = interfaces.nccl_address(self._address)
         self._timeout_s = LAUNCHED_TIMEOUT_S if launch else CONNECT_TIMEOUT_S
 
         messenger = self._create_messenger()
@@ -67,11 +70,22 @@ class Cluster:
         if self.is_one_machine:  # so that averaging can be tried on a single machine
             self.nodes = [[rank] for rank in range(len(contacts))]
         self.leaders = [node[0] for node in self.nodes]
+        self.node_group: Any = None
+        """The process group of this rank's node, after `wait_node_group`."""
 
     @property
     def is_fast(self) -> bool:
         """Whether tensors should be sent as they are, and at any rate."""
         return self.cost.bytes_per_s > FAST_BYTES_PER_S and not self.relay
+
+    def describe_limit(self) -> list[str]:
+        """Returns a sentence if lasgd's own backend is slower than the link."""
+        if not (self.relay and self.cost.is_cpu_bound):
+            return []
+        return [
+            f"Encryption limits lasgd's backend to {8e-9 * self.cost.bytes_per_s:.1f} Gbit/s, and "
+            "the link may be faster. On a trusted network, try `lasgd run --keep-backend`"
+        ]
 
     def _create_messenger(self) -> Messenger:
         if self.relay:
@@ -88,12 +102,19 @@ class Cluster:
             return False
         return True
 
-    @functools.cached_property
-    def node_group(self) -> Any:
-        """The process group of this node, on the program's backend. Its first use is collective."""
+    def wait_node_group(self, device: torch.device) -> None:
+        """Creates `node_group` on the program's backend, unless that has been done. Collective."""
+        if self.node_group is not None:
+            return
         timeout = timedelta(seconds=group_timeout_s(dist.group.WORLD))
-        own, _ = dist.new_subgroups_by_enumeration(self.nodes, timeout)
-        return own
+        own = None
+        if shared := [node for node in self.nodes if len(node) > 1]:
+            own, _ = dist.new_subgroups_by_enumeration(shared, timeout)
+        self.node_group = own or LoneGroup()
+        # NCCL allocates at the first use, outside PyTorch's cache, which may later hold all memory.
+        values = torch.zeros(1, device=device)
+        self.node_group.allreduce([values]).wait()
+        self.node_group.broadcast([values], dist.BroadcastOptions()).wait()
 
     def wait_gathered(self, name: str, value: Any, schema: Any) -> list[Any]:
         """Returns every rank's JSON-serializable `value`."""

@@ -17,6 +17,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hoo
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
 
+from lasgd.common.devices import is_capturing
 from lasgd.core.tensors.flat_layout import is_singular_vector
 from lasgd.ddp.unaveraged import read_buffer
 
@@ -90,6 +91,11 @@ class Reduction:
         It communicates only where DDP would, because one rank may run a forward pass alone.
         """
         wrapper = self.wrapper
+        if torch.is_grad_enabled() and is_capturing(self.parameters[0].device):
+            self.coordinator.allow_capture()
+            # Events that are recorded in a graph cannot be read, so this pass is not observed.
+            self.expects_pass = self._is_in_pass = False
+            return self._world
         buffers = [read_buffer(*place).data for place in self.different_buffers.values()]
         buffers = [buffer for buffer in buffers if buffer.numel()]
         if self.node_group and buffers and wrapper.will_sync_module_buffers():

@@ -44,6 +44,8 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Re
     handshake.wait_compared(mode, tensors)
     coordinator = coordinator or _wait_coordinator(handshake)
 
+    if coordinator and mode != "exact":
+        coordinator.cluster.wait_node_group(wrapper.device)
     if arguments.get("init_sync", True):
         values = [tensor.detach() for tensor in tensors]
         is_plain = all(type(each) is Tensor and not each.is_sparse for each in values)

@@ -58,6 +58,14 @@ class ChangeWatch:
         return {index for index in different if 0 <= index < self._count}
 
 
+def sampled_checksum(tensors: Sequence[Tensor]) -> int:
+    """Returns a checksum of samples of all `tensors`. Synchronizes a GPU."""
+    checksum = 0
+    for copy in [HostCopy(_sample(tensor)) for tensor in tensors]:
+        checksum = zlib.crc32(copy.wait().view(torch.uint8).numpy().data, checksum)
+    return checksum
+
+
 def read_buffer(module: nn.Module, key: str) -> Tensor:
     """Returns a buffer, or an empty tensor while it is missing, None or sparse."""
     buffer = module._buffers.get(key)

@@ -1,7 +1,4 @@
-"""Creates the replica, the background threads and the monitors of one rank, and connects them.
-
-It also decides whether a GPU model's averaging buffers are on the GPU or offloaded to the host.
-"""
+"""Creates the replica, the background threads and the monitors of one rank, and connects them."""
 
 from __future__ import annotations
 
@@ -15,13 +12,11 @@ from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, format_count
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.agreement.timeouts import THREAD_TIMEOUT_S
-from lasgd.core.model.fragment_store import estimate_device_bytes
 from lasgd.core.model.hooks import NO_HOOKS, ReplicaHooks, TensorTest
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.health import WARM_UP_STEPS
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.status.weighting import SizeWeighting
-from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.runtime.data.shared_samples import SharedData
 from lasgd.runtime.engine.averager import Averager, CompressingAverager
@@ -44,46 +39,17 @@ from lasgd.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.runtime.optimizer.override import HyperparameterOverride, has_torch_step
 from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
 from lasgd.runtime.optimizer.step_hooks import clear_state
+from lasgd.runtime.placement import Placement, begins_on_host
 from lasgd.runtime.run_plan import RunPlan
 
 DESCRIBED_STEPS = (100, 1000, 10_000, 100_000)
 """After these steps, the update rule is described again, for the measured rounds."""
 
-MAX_USE = 0.75
-"""The fraction of the GPU's memory that the process may use, including the averaging buffers. The
-rest is a margin for longer samples and for evaluations."""
-MAX_SHARE_BEFORE_TRAINING = 0.05
-"""The fraction of the GPU's memory that the averaging buffers may take before training has shown
-how much the script needs."""
-
-
-def should_offload(layout: FlatLayout, averages_on: str, fragments: int) -> bool:
-    """Returns whether the residual and the latest mean of a GPU model should be on the host.
-
-    Rounds are faster on the GPU, but its memory belongs to the script. Each rank decides once and
-    by itself, because the results do not depend on the device.
-
-    Raises ConfigurationError if `averages_on` is "device" and the device does not support that.
-    """
-    device = layout.device
-    if device.type == "cpu":
-        return False
-    if not devices.can_average_on(device):
-        if averages_on == "device":
-            raise ConfigurationError(
-                f"averages_on='device' is not possible on {devices.device_name(device)}, because "
-                "it needs float64, denormal numbers and a second stream. Use 'auto'"
-            )
-        return True
-    if averages_on != "auto":
-        return averages_on == "host"
-    memory = devices.read_memory(device)
-    if memory is None:
-        return True
-    needed_bytes = estimate_device_bytes(layout, fragments)
-    if needed_bytes > MAX_SHARE_BEFORE_TRAINING * memory.capacity_bytes:
-        return True
-    return memory.peak_reserved_bytes + needed_bytes > MAX_USE * memory.capacity_bytes
+CAPTURED_STEP = (
+    "a training step is being captured in a CUDA graph. Its replays would run none of lasgd's "
+    "hooks, so each rank would train its own model. Train without the graph, or run a DDP program "
+    "with LASGD_DDP=exact"
+)
 
 
 class RankWorkers:
@@ -180,6 +146,7 @@ class RankWorkers:
             self.averager: Averager = CompressingAverager(plan.group, replica, context.run_state)
         else:
             self.averager = Averager(plan.group, replica)
+        self.placement = Placement(plan, replica, self.averager.follow_replica, self.warn)
         self.trained_parameters = TrainedParameterMonitor(
             plan.role.model,
             self.optimizers,
@@ -197,7 +164,9 @@ class RankWorkers:
             find_unfrozen=self.trained_parameters.find,
         )
         self.rounds = RoundExecutor(context, self.averager, membership)
-        self.communicator = Communicator(context, self.rounds, membership)
+        self.communicator = Communicator(
+            context, self.rounds, membership, self.placement.move_if_due
+        )
 
     def _create_step_components(self) -> None:
         """Creates the components that are called at every optimizer step."""
@@ -219,6 +188,7 @@ class RankWorkers:
         if group.rendezvous.messenger:
             self.components.append(self._create_weight_server())
         self.components.append(self.sync)
+        self.components.append(self.placement)
 
         self.p2p = None
         if plan.algorithm.uses_p2p:
@@ -317,6 +287,8 @@ class RankWorkers:
 
     def before_step(self) -> None:
         """Prepares a local step whose gradient has been computed."""
+        if devices.is_capturing(self._plan.layout.device):
+            raise ConfigurationError(f"{self.context.lifecycle.where}: {CAPTURED_STEP}")
         self.sync.wait_before_step()
         self.write_monitor.before_step()
         self.steps.gradient_done()
@@ -337,6 +309,7 @@ class RankWorkers:
             component.close()
         self.context.lifecycle.move("close")
         self.steps.close()
+        self._replica.reader.close()
         # Leaving fails a pending collective, so that the communicator can exit and be joined.
         self._plan.group.leave(reason)
         self._plan.role.close(reason)
@@ -414,15 +387,13 @@ def _create_run_state(plan: RunPlan) -> SharedRunState:
 
 def _create_replica(plan: RunPlan, hooks: ReplicaHooks, sends_from_device: bool) -> Replica:
     """Returns the replica. Its latest mean is the model, which must be equal on all ranks."""
-    fragments = plan.fragments
-    on_host = should_offload(plan.layout, plan.config.averages_on, fragments)
     replica_class = GradientSyncedReplica if plan.config.ddp else Replica
     return replica_class(
         plan.layout,
         RankCounters(plan.batch_size, plan.group.rank),
-        fragments,
-        keeps_mean=plan.algorithm.supports_fragments or plan.group.is_elastic,
-        averages_on_host=on_host,
+        plan.fragments,
+        keeps_mean=plan.algorithm.supports_fragments or plan.group.is_elastic or sends_from_device,
+        averages_on_host=begins_on_host(plan),
         sends_from_device=sends_from_device,
         hooks=hooks,
     )

@@ -22,11 +22,12 @@ Unlike a real one, it records what each thread costs, and every access that is n
     kernels         runs an operator
     rounding        operators that round unlike the CPU's
     torch_api       `torch.accelerator`, `torch.cuda`, `torch.xpu` and `torch.mps`
+    collectives     a stand-in for NCCL
     backend         the private interfaces through which PyTorch accepts the device
     installation    `install`, and the same for child processes
 
-It does not simulate time, a second device, NCCL, Gloo on device tensors, the fragmentation of a
-caching allocator, or the kernels that a real backend lacks.
+It does not simulate time, a second device, Gloo on device tensors, the fragmentation of a caching
+allocator, or the kernels that a real backend lacks.
 """
 
 from simulated_device.costs import by_line as costs_by_line

@@ -12,6 +12,7 @@ import torch
 from simulated_device import (
     backend,
     callers,
+    collectives,
     costs,
     hazard_log,
     kernels,
@@ -46,6 +47,8 @@ def install(kind: str, **changes: Any) -> torch.device:
         settings.kind = kind
         backend.register(settings.device, kernels.Kernel)
         torch_api.patch()
+        if settings.device.type == "cuda":
+            collectives.register()
         kernels.generator.manual_seed(torch.initial_seed())
         # A child process must not inherit the lock from a thread that it does not have.
         os.register_at_fork(

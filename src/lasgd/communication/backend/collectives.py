@@ -12,7 +12,7 @@ import functools
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -24,6 +24,9 @@ from lasgd.communication.network.messenger import Messenger
 from lasgd.communication.transport.p2p import as_bytes
 
 CHECKSUM_BYTES = 4
+PIECE_BYTES = 2**21
+"""The size of a message. The allocator reuses such memory, whereas a whole tensor would get new
+pages, whose faults take longer than encryption."""
 END_CHANNEL = "end"
 """The channel on which a process announces its exit. A closed connection does not prove an exit,
 because an outage closes connections too."""
@@ -54,8 +57,8 @@ class Operation:
     """Sends and receives one rank's tensors in one collective.
 
     Peers are given by their ranks in the group. The messages between two ranks keep their order.
-    Each message ends with a checksum of the collective's name and number and of the tensor's dtype.
-    The receiver checks the checksum and the size, so ranks that disagree get an error.
+    Each message ends with a checksum of the collective's name and number and of the tensor's dtype
+    and size. The receiver checks it, so ranks that disagree get an error.
     """
 
     def __init__(self, members: Members, name: str, key: str = ""):
@@ -69,51 +72,54 @@ class Operation:
         self._key = key
         self._sending: list[tuple[int, threading.Event]] = []
 
-    def send(self, tensor: Tensor, peers: Iterable[int]) -> None:
+    def send(self, tensor: Tensor, peers: Sequence[int]) -> None:
         """Queues a copy of `tensor`, which may be on any device. A rank may send to itself."""
-        values, content, checksum = self._allocate(tensor)
-        values.copy_(tensor)
-        content[-CHECKSUM_BYTES:] = checksum
+        if not peers:
+            return
         members = self._members
-        for peer in peers:
-            event = members.messenger.send(self._names[peer], members.channel, self._key, content)
-            self._sending.append((peer, event))
+        for piece in _pieces(tensor.data.contiguous()):
+            values, content = _allocate(piece)
+            values.copy_(piece)
+            content[-CHECKSUM_BYTES:] = self._checksum(tensor)
+            for peer in peers:
+                name = self._names[peer]
+                event = members.messenger.send(name, members.channel, self._key, content)
+                self._sending.append((peer, event))
 
-    def wait_tensor(self, peer: int, like: Tensor) -> Tensor:
-        """Returns a new CPU tensor from `peer`, with the shape and dtype of `like`."""
+    def wait_piece(self, peer: int, like: Tensor, whole: Tensor) -> Tensor:
+        """Returns the next piece from `peer` on the CPU, for the piece `like` of `whole`."""
         members = self._members
         receive = functools.partial(
             members.messenger.wait_receive, members.channel, self._key, source=self._names[peer]
         )
-        values, content, checksum = self._allocate(like)
         message = self._wait(peer, receive)
+        values, content = _allocate(like)
         if message.size == len(content):
             message.copy_to(content)
-            if content[-CHECKSUM_BYTES:] == checksum:
+            if content[-CHECKSUM_BYTES:] == self._checksum(whole):
                 return values
         raise self._error(
             peer,
-            f"has called another collective, or has not passed {like.numel():,} elements of "
-            f"{like.dtype}. All ranks must call the same collectives in the same order",
+            f"has called another collective, or has not passed {whole.numel():,} elements of "
+            f"{whole.dtype}. All ranks must call the same collectives in the same order",
         )
 
     def wait_into(self, peer: int, tensor: Tensor) -> None:
         """Overwrites `tensor` with the next tensor from `peer`."""
         # As with PyTorch's backends, autograd must not count this as a modification.
-        tensor.data.copy_(self.wait_tensor(peer, tensor))
+        target = tensor.data.contiguous()
+        for piece in _pieces(target):
+            piece.copy_(self.wait_piece(peer, piece, target))
+        tensor.data.copy_(target)
 
     def wait_sent(self) -> None:
         """Waits until all messages are on their way, which bounds the memory of the queues."""
         for peer, event in self._sending:
             self._wait(peer, event.wait)
 
-    def _allocate(self, like: Tensor) -> tuple[Tensor, memoryview, bytes]:
-        """Returns a message as a tensor and as bytes, and the checksum that must end it."""
-        buffer = torch.empty(like.numel() + CHECKSUM_BYTES, dtype=like.dtype, device="cpu")
-        values = buffer[:-CHECKSUM_BYTES].view(like.shape)
-        content = as_bytes(buffer)[: values.nbytes + CHECKSUM_BYTES]
-        checksum = zlib.crc32(f"{self._name} {like.dtype}".encode())
-        return values, content, checksum.to_bytes(CHECKSUM_BYTES)
+    def _checksum(self, tensor: Tensor) -> bytes:
+        description = f"{self._name} {tensor.dtype} {tensor.numel()}"
+        return zlib.crc32(description.encode()).to_bytes(CHECKSUM_BYTES)
 
     def _wait(self, peer: int, poll: Callable[[float], Any]) -> Any:
         members = self._members
@@ -141,6 +147,17 @@ class Operation:
         return PeerError(f"{self._name}: rank {self._members.ranks[peer]} {problem}")
 
 
+def _pieces(tensor: Tensor) -> Sequence[Tensor]:
+    """Returns flat views of a contiguous tensor, one for each message."""
+    return tensor.view(-1).split(PIECE_BYTES // tensor.element_size())
+
+
+def _allocate(like: Tensor) -> tuple[Tensor, memoryview]:
+    """Returns the memory of a message as a flat tensor, and as bytes with room for a checksum."""
+    buffer = torch.empty(like.numel() + CHECKSUM_BYTES, dtype=like.dtype, device="cpu")
+    return buffer[:-CHECKSUM_BYTES], as_bytes(buffer)[: like.nbytes + CHECKSUM_BYTES]
+
+
 MAX_UNSHARDED_BYTES = 2**12
 """A tensor above this size is reduced in shards, which takes two hops but fewer bytes."""
 
@@ -158,14 +175,17 @@ REDUCTIONS = {
 
 def all_reduce(operation: Operation, tensors: Sequence[Tensor], reduction: str) -> None:
     """Replaces each tensor by its reduction, which is bit-identical on all ranks."""
-    node, leaders = _find_nodes(operation, root=0)
+    (leader, *followers), leaders = _find_nodes(operation, root=0)
     for tensor in tensors:
-        operation.send(tensor, node[:1])
-        if operation.rank in leaders:
-            total = _wait_reduced(operation, node, tensor, reduction)
-            total = _all_reduce_among(operation, leaders, total, reduction)
-            operation.send(_finish(operation, total, reduction), node)
-        operation.wait_into(node[0], tensor)
+        if operation.rank != leader:
+            operation.send(tensor, [leader])
+            operation.wait_into(leader, tensor)
+            continue
+        total = tensor.data.cpu().contiguous()  # which is usually the tensor itself
+        _wait_reduced(operation, [leader, *followers], total, reduction)
+        _all_reduce_among(operation, leaders, total, reduction)
+        operation.send(_finish(operation, total, reduction), followers)
+        tensor.data.copy_(total)
 
 
 def barrier(operation: Operation, _: Sequence[Tensor]) -> None:
@@ -175,17 +195,19 @@ def barrier(operation: Operation, _: Sequence[Tensor]) -> None:
 
 def _all_reduce_among(
     operation: Operation, ranks: Sequence[int], tensor: Tensor, reduction: str
-) -> Tensor:
+) -> None:
+    others = [rank for rank in ranks if rank != operation.rank]
     if len(ranks) <= 2 or tensor.nbytes <= MAX_UNSHARDED_BYTES:
-        operation.send(tensor, ranks)
-        return _wait_reduced(operation, ranks, tensor, reduction)
+        operation.send(tensor, others)
+        _wait_reduced(operation, ranks, tensor, reduction)
+        return
     shards = dict(zip(ranks, tensor.view(-1).tensor_split(len(ranks)), strict=True))
-    for peer, shard in shards.items():
-        operation.send(shard, [peer])
-    operation.send(_wait_reduced(operation, ranks, shards[operation.rank], reduction), ranks)
-    for peer, shard in shards.items():
-        operation.wait_into(peer, shard)
-    return tensor
+    for peer in others:
+        operation.send(shards[peer], [peer])
+    _wait_reduced(operation, ranks, shards[operation.rank], reduction)
+    operation.send(shards[operation.rank], others)
+    for peer in others:
+        operation.wait_into(peer, shards[peer])
 
 
 def broadcast(operation: Operation, tensors: Sequence[Tensor], root: int) -> None:
@@ -225,20 +247,27 @@ def reduce(
 ) -> None:
     """Reduces `inputs[rank]` of all ranks into the only output of that rank."""
     for peer, tensor in inputs.items():
-        operation.send(tensor, [peer])
+        if peer != operation.rank:
+            operation.send(tensor, [peer])
     if operation.rank in inputs:
-        total = _wait_reduced(operation, operation.ranks, outputs[0], reduction)
-        outputs[0].data.copy_(_finish(operation, total, reduction))
+        total = inputs[operation.rank].data.to("cpu", copy=True).contiguous()
+        _wait_reduced(operation, operation.ranks, total, reduction)
+        outputs[0].data.copy_(_finish(operation, total, reduction).view(outputs[0].shape))
 
 
-def _wait_reduced(
-    operation: Operation, ranks: Sequence[int], like: Tensor, reduction: str
-) -> Tensor:
-    """Reduces one tensor of each rank, in a fixed order so that all ranks round alike."""
-    total = operation.wait_tensor(ranks[0], like)
-    for peer in ranks[1:]:
-        REDUCTIONS[reduction](total, operation.wait_tensor(peer, like), out=total)
-    return total
+def _wait_reduced(operation: Operation, ranks: Sequence[int], own: Tensor, reduction: str) -> None:
+    """Reduces a tensor of each rank into `own`, in a fixed order so that all round alike."""
+    if len(ranks) == 1:
+        return
+    for piece in _pieces(own):
+        terms = (
+            piece if peer == operation.rank else operation.wait_piece(peer, piece, own)
+            for peer in ranks
+        )
+        total = next(terms)
+        for term in terms:
+            REDUCTIONS[reduction](total, term, out=total)
+        piece.copy_(total)
 
 
 def _finish(operation: Operation, total: Tensor, reduction: str) -> Tensor:

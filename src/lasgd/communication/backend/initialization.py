@@ -171,7 +171,9 @@ class GroupFactory:
         if create is None or self._own_backend == "gloo":
             group._register_backend(device, kinds.GLOO, gloo)
         else:
-            group._register_backend(device, getattr(kinds, native), create(*arguments))
+            options = create.Options()
+            options._timeout = timeout
+            group._register_backend(device, getattr(kinds, native), create(*arguments, options))
         group._set_group_name(name)
         return group
 

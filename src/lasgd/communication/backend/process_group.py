@@ -288,3 +288,20 @@ def _refuse(feature: str) -> NoReturn:
         f"lasgd's backend does not support {feature}. If the machines can reach each other on all "
         "ports, use `lasgd run --keep-backend`"
     )
+
+
+class LoneGroup(dist.ProcessGroup):
+    """A group of one rank, with the collectives that DDP calls. NCCL would allocate for them."""
+
+    def __init__(self) -> None:
+        super().__init__(0, 1)  # pyright: ignore[reportCallIssue]
+
+    def allreduce(self, tensors: Tensors, opts: Any = None) -> Work:
+        work = Work(lambda: list(tensors))
+        work.run()
+        return work
+
+    broadcast = allreduce
+
+    def _get_sequence_number_for_group(self) -> int:
+        return 0

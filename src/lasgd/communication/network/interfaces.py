@@ -28,6 +28,30 @@ def configured_interface() -> str | None:
     return os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0] or None
 
 
+def nccl_address(default: str) -> str:
+    """Returns this host's IP address on an interface that NCCL_SOCKET_IFNAME selects.
+
+    The variable lists prefixes of names, or whole names after "=". A leading "^" excludes them.
+    The address `default` is returned if it qualifies, or if only loopback does.
+    """
+    text = os.environ.get("NCCL_SOCKET_IFNAME", "")
+    is_exclusion = text.startswith("^")
+    is_exact = text.removeprefix("^").startswith("=")
+    names = tuple(filter(None, text.lstrip("^=").split(",")))
+    selected = []
+    for name, addresses in interfaces().items():
+        is_listed = name in names if is_exact else name.startswith(names)
+        if is_listed != is_exclusion:
+            selected += addresses
+    # NCCL's variable is often set for the GPUs of one machine, and does not make others reachable.
+    usable = [each for each in selected if not _is_link_local(each) and not is_loopback(each)]
+    return usable[0] if usable and default not in selected else default
+
+
+def _is_link_local(address: str) -> bool:
+    return ipaddress.ip_address(address).is_link_local
+
+
 def local_address(remote_host: str, interface: str | None = None) -> str:
     """Returns this host's IP address on `interface`, or else on its route to `remote_host`.
 

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from lasgd.common import devices
 
-CPU_TILE_SIZE = 1 << 18
+CPU_TILE_SIZE = 1 << 19
 GPU_TILE_SIZE = 1 << 25
 """The number of elements that are processed at a time: few enough for a CPU's cache, and on a GPU
 enough to need few kernel launches."""
@@ -31,7 +31,9 @@ MIN_NORMAL = torch.finfo(torch.float32).tiny
 class Int8Codec:
     """Encodes each element as int8, with one float32 absmax scale per block.
 
-    A row holds the 4 bytes of the scale, followed by one byte per element.
+    A row holds the 4 bytes of the scale, followed by one byte per element. A scale has only 16
+    significant bits, so its product with an element is exact. Decoding therefore gives the same
+    bits with and without a fused multiply-add.
     """
 
     name = "int8"
@@ -39,30 +41,27 @@ class Int8Codec:
     block_bytes = 260
 
     def encode(self, values: Tensor, codes: Tensor) -> None:
-        for blocks, rows in _tiles(values, codes, self.block, len(codes)):
+        for blocks, rows in _tiles(values, codes, self.block, tile_size(values) // self.block):
             scales = rows[:, :4].view(torch.float32)
             # On a CPU, these two are several times as fast as `aminmax` along a dimension.
             lowest = blocks.amin(1, keepdim=True)
             highest = blocks.amax(1, keepdim=True)
-            exact_scales = torch.maximum(highest, -lowest).div_(127.0)
+            exact_scales = torch.maximum(highest, lowest.neg_()).div_(127.0)
             # With a denormal scale, a quotient could be rounded beyond the range of int8.
             scales.copy_(exact_scales.clamp_min_(MIN_NORMAL))
+            scales.view(torch.int32).bitwise_and_(~0xFF)
             divisors = scales.to(blocks.dtype)
             blocks.div_(divisors).round_()
             rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]].copy_(blocks)
             blocks.mul_(divisors)
 
     def add_decoded(self, codes: Tensor, total: Tensor, factors: Sequence[float] = (1.0,)) -> None:
-        max_blocks = tile_size(total) // (len(codes) * self.block)
-        for blocks, rows in _tiles(total, codes, self.block, max_blocks):
-            decoded = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]].to(total.dtype)
-            # A fused multiply-add would round differently on different machines.
-            decoded.mul_(rows[..., :4].view(torch.float32).to(total.dtype))
-            if total.is_cpu or len(factors) == 1:
-                for addend, factor in zip(decoded, factors, strict=True):
-                    blocks.add_(addend, alpha=factor)
-            else:  # one kernel for any number of ranks
-                blocks.view(-1).addmv_(decoded.flatten(1).T, _as_tensor(factors, total))
+        for blocks, rows in _tiles(total, codes, self.block, tile_size(total) // self.block):
+            elements = rows.view(torch.int8)[..., 4 : 4 + blocks.shape[1]]
+            scales = rows[..., :4].view(torch.float32)
+            for own_elements, own_scales, factor in zip(elements, scales, factors, strict=True):
+                # A GPU converts the elements within this kernel, and so needs no temporary memory.
+                blocks.addcmul_(own_elements, own_scales, value=factor)
 
     def find_defect(self, codes: Tensor, elements: int) -> str | None:
         scales = codes[:, : ceil_div(elements, self.block), :4].view(torch.float32)

@@ -33,8 +33,8 @@ split among the other ranks (`RoundFormat.owners`).
 Parameters whose updates are far smaller or larger than those of their neighbours are multiplied by
 a power of two before Q, and divided by it afterwards (scales.py).
 
-Only m must be equal on all ranks. `add_update` computes it with single additions and
-multiplications, whose results IEEE 754 prescribes. Everything else is computed by one rank only, so
+Only m must be equal on all ranks. `add_update` computes it with exact products and single
+additions, whose results IEEE 754 prescribes. Everything else is computed by one rank only, so
 its device may divide, fuse and sum as it likes.
 """
 
@@ -48,9 +48,14 @@ import torch
 from torch import Tensor
 
 from lasgd.common.errors import PeerError
-from lasgd.core.collectives.codec_implementations import SparseCodec, ceil_div, tile_size
+from lasgd.core.collectives.codec_implementations import (
+    CPU_TILE_SIZE,
+    SparseCodec,
+    ceil_div,
+    tile_size,
+)
 from lasgd.core.collectives.codecs import Codec
-from lasgd.core.collectives.requests import AllReduceInput
+from lasgd.core.collectives.requests import AllReduceInput, Momenta
 from lasgd.core.tensors.stream_fences import StreamFences
 
 Scales = Sequence[tuple[int, int, float]]
@@ -59,6 +64,8 @@ Scales = Sequence[tuple[int, int, float]]
 MIN_OMITTED_ELEMENTS = 2**15
 """The size of a chunk from which a CPU skips decoding the owner's row of zeros. Decoding that row
 would take longer than the extra call of the codec."""
+MIN_TILES = 4
+"""A GPU decodes a large rescaled update in at least this many parts, to save memory."""
 
 
 def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
@@ -75,23 +82,29 @@ def scales_within(scales: Scales, begin: int, elements: int) -> Scales:
     ]
 
 
-def add_update(codec: Codec, codes: Tensor, mean: Tensor, scales: Scales) -> None:
-    """Adds an encoded update to `mean` in place, and undoes its `scales`.
+def add_update(
+    codec: Codec, codes: Tensor, target: Tensor, scales: Scales, factors: Scales = ()
+) -> None:
+    """Adds an encoded update to `target` in place, and undoes its `scales`.
 
-    `codes` has the shape (1, blocks, bytes per block).
+    `codes` has the shape (1, blocks, bytes per block). `factors` cover `target`, if there are any,
+    and multiply the update.
     """
-    if not scales:
-        codec.add_decoded(codes, mean)
+    if not scales and len(factors) <= 1:
+        codec.add_decoded(codes, target, [factors[0][2] if factors else 1.0])
         return
     # Other threads read the mean, so it cannot be rescaled in place. Tiles limit the memory of the
     # decoded update.
-    tile_blocks = ceil_div(tile_size(mean), codec.block)
-    for index, tile in enumerate(mean.split(tile_blocks * codec.block)):
+    elements = max(CPU_TILE_SIZE, min(tile_size(target), target.numel() // MIN_TILES))
+    tile_blocks = ceil_div(elements, codec.block)
+    memory = torch.empty_like(target[: tile_blocks * codec.block])
+    for index, tile in enumerate(target.split(tile_blocks * codec.block)):
         first_block = index * tile_blocks
         # Only a negative zero leaves the bits of every number unchanged.
-        update = torch.full_like(tile, -0.0)
+        update = memory[: tile.numel()].fill_(-0.0)
         codec.add_decoded(codes[:, first_block : first_block + tile_blocks], update)
         _undo_scales(update, scales_within(scales, first_block * codec.block, tile.numel()))
+        _apply_scales(update, scales_within(factors, first_block * codec.block, tile.numel()))
         tile.add_(update)
 
 
@@ -177,17 +190,6 @@ class CompressedAllReduce:
     def replace_mean(self, latest: Tensor) -> None:
         """Makes the following rounds encode against `latest`, and update it in place."""
         self.latest = latest
-
-    def store_mean(self, total: Tensor, begin: int, weight: float = 1.0) -> Tensor:
-        """Stores `total` / `weight` at offset `begin` of the latest mean, and returns that view.
-
-        `total` is on the CPU, and may be overwritten.
-        """
-        mean = self.latest[begin : begin + total.numel()]
-        if mean.is_cpu:
-            return torch.div(total, weight, out=mean)
-        # A GPU may round the quotient differently, and the mean must be equal on all ranks.
-        return mean.copy_(total.div_(weight))
 
 
 class MessageRows(NamedTuple):
@@ -276,16 +278,11 @@ class CompressedRound:
         own_chunk = self._chunks[self._position]
         if own_chunk is None:
             self._encode(self._values, rows)
-        elif self._fences.is_on_host:
+        else:
             begin = own_chunk * len(self.blocks)
             end = begin + len(self.blocks)
             self._encode(self._values[: begin * block], rows[:begin])
             self._encode(self._values[end * block :], rows[end:])
-        else:  # for a GPU, restoring one chunk is cheaper than launching all kernels twice
-            own_values = self._chunk(self._position, self.blocks)
-            unchanged = own_values.clone()
-            self._encode(self._values, rows)
-            own_values.copy_(unchanged)
 
     def _encode(self, values: Tensor, rows: Tensor) -> None:
         """Encodes `values`, and overwrites them with what counts as sent."""
@@ -368,8 +365,14 @@ class CompressedRound:
                 values.div_(sent.weight)
             _undo_scales(values, sent.scales)
             values.add_(latest)
-        update = self._to_device(self.gathered, self._update)
-        add_update(self._codec, update, latest, sent.scales)
+        self._to_device(self.gathered, self._update)
+        add_update(self._codec, self._update, latest, sent.scales)
+
+    def add_update(self, target: Tensor, momenta: Momenta) -> None:
+        """Implements `AllReduceResult.add_update`, after `finish`."""
+        ends = [end for end, _ in momenta]
+        factors = list(zip([0, *ends], ends, (beta for _, beta in momenta), strict=False))
+        add_update(self._codec, self._update, target[: ends[-1]], self._sent.scales, factors)
 
     def _wait_on_host(self, codes: Tensor, host_codes: Tensor) -> None:
         if not self._fences.is_on_host:

@@ -11,12 +11,15 @@ Send.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Any
 
 from torch import Tensor
+
+Momenta = Sequence[tuple[int, float]]
+"""The end offset and the outer momentum of each range of parameters in a fragment."""
 
 
 @dataclass(frozen=True)
@@ -74,9 +77,8 @@ class AllReduceInput:
     begin: int = 0  # the offset of the values in the flattened model
     is_gradient: bool = False  # otherwise the values are model weights
     buffers: int = 0  # how many of the last values belong to the model's buffers
-    momenta: Sequence[tuple[int, float]] = ()
-    """The end offset and the outer momentum of each range of parameters. A sparse round applies the
-    momentum as a gain."""
+    momenta: Momenta = ()
+    """The outer momentum, which a sparse round applies as a gain."""
     scales: Sequence[tuple[int, int, float]] = ()
     """The offsets and the factor of each range of parameters whose update is rescaled while it is
     compressed."""
@@ -132,6 +134,9 @@ class AllReduceResult:
     has_buffers: bool = True
     """False if the model's buffers were not averaged in this round, so that their part of
     `values` is outdated."""
+    add_update: Callable[[Tensor, Momenta], None] | None = None
+    """Adds the change of the mean in this round, times the given momenta, to a flat tensor. Only a
+    compressed round has this function, because it has overwritten the previous mean."""
 
 
 class MessageChannel(IntEnum):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections import deque
 from collections.abc import Iterable
 
 import torch
@@ -127,6 +128,7 @@ class CopySchedule:
         self._rounds_in_previous_step = 0
         self._idle_steps = 0  # since the latest snapshot
         self._steps_per_round = 1
+        self._recent_steps = deque([1], maxlen=REPEAT_ROUNDS)  # per round
         self._timetable = (0.0, 0.0)  # when the next round is due, and the seconds between rounds
 
     # Communicator thread
@@ -160,6 +162,18 @@ class CopySchedule:
             self._step = counters.local_steps
         return self._due
 
+    @property
+    def is_round_near(self) -> bool:
+        """Whether a fragment that is copied only once should be copied at the latest step boundary.
+
+        The next round is expected no sooner than after the shortest recent one, less a margin.
+        """
+        if self._rounds < self._cautious_until:
+            return True
+        # Up to two intervals of `_advance` may pass: one until it is due, and one as the margin.
+        shortest = min(self._recent_steps)
+        return self._idle_steps + 1 >= shortest - math.ceil(2 * shortest / COPIES_PER_ROUND)
+
     def _max_rounds_in_next_step(self, counters: RankCounters) -> int:
         due_s, interval_s = self._timetable
         step_s = counters.step_s
@@ -179,6 +193,7 @@ class CopySchedule:
         self._rounds_in_previous_step = new_rounds
         if new_rounds:
             self._steps_per_round = self._idle_steps + 1
+            self._recent_steps.append(self._steps_per_round)
             self._idle_steps = 0
             return upcoming
 

@@ -115,6 +115,11 @@ class FragmentState:
         self.copies = copies
         self.discard_copy()
 
+    def replace_memory(self, views: FragmentViews, copies: Mapping[str, Tensor] | None) -> None:
+        """Uses other memory, which has the same contents."""
+        self.views = views
+        self.copies = copies
+
     def await_mean(self, is_needed: bool) -> None:
         """Sets whether the rank needs the next mean of this fragment to recover."""
         self.awaits_mean = is_needed

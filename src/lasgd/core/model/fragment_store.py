@@ -6,7 +6,7 @@ With D elements in the model and F in its largest fragment, the store holds:
     latest mean       D   only with `keeps_mean`
     copies            D   only if the residual's memory cannot hold the copies of the model
     send buffer       F   the snapshot of the current round
-    staging buffers   F   only for uncompressed copies between a GPU and the host
+    staging buffer    F   on the host, only for uncompressed copies from a GPU
 
 For a GPU model, these tensors are either on the GPU or offloaded to the host (fragment_views.py).
 replica.py says which thread may write each tensor.
@@ -29,17 +29,14 @@ from lasgd.core.tensors.fragment_views import DeviceStaging, FragmentViews, Offl
 from lasgd.core.tensors.stream_fences import StagingBuffer, StreamFences
 from lasgd.core.update_rule.latest_mean import LatestMean
 
-TEMPORARY_FRAGMENTS = 6
-"""On a GPU, a round needs up to this many temporary buffers of the size of a fragment."""
 
-
-def estimate_device_bytes(layout: FlatLayout, fragments: int) -> int:
-    """Returns the peak GPU memory in bytes that averaging takes unless it is offloaded."""
-    has_low_precision = any(slot.section is Section.LOW_PRECISION for slot in layout.slots)
-    vectors = 3 if has_low_precision or fragments == 1 else 2
-    # The send buffer and the previous mean come in addition.
-    vectors += (2 + TEMPORARY_FRAGMENTS) / fragments
-    return math.ceil(vectors * layout.size * layout.dtype.itemsize)
+def estimate_bytes(layout: FlatLayout, fragments: int) -> int:
+    """Returns about how much memory the averages take, including the buffers of a round."""
+    # A round needs the send buffer, and as much again for the mean or its codes.
+    n_bytes = (2 + 2 / fragments) * layout.size * layout.dtype.itemsize
+    if fragments == 1 or any(slot.section is Section.LOW_PRECISION for slot in layout.slots):
+        n_bytes += sum((slot.end - slot.begin) * slot.dtype.itemsize for slot in layout.slots)
+    return math.ceil(n_bytes)
 
 
 class Partition(NamedTuple):
@@ -70,6 +67,7 @@ class FragmentStore:
         self.copies: dict[str, Tensor] | None = None
         """The copy of each tensor of the model, or None if the residual's memory holds them."""
 
+        self._allocates_on_host = fences.is_on_host
         sections = [slot.section for slot in layout.slots]
         self._has_remainders = Section.LOW_PRECISION in sections
         self.residual = self.allocate(layout.size, layout.dtype).zero_()
@@ -82,7 +80,6 @@ class FragmentStore:
             self.latest_mean = LatestMean(weights)
 
         self._outgoing = StagingBuffer(fences.host_buffer)
-        self._incoming = StagingBuffer(self.allocate)
         self._set_states(self._create_states(fragments, layout, self.residual))
 
     @property
@@ -102,7 +99,7 @@ class FragmentStore:
 
         On the host, only a tensor that `is_shared` with the training stream is pinned.
         """
-        if not self.fences.is_on_host:
+        if not self._allocates_on_host:
             # When it is freed, the memory returns to the stream that has used it last.
             with self.fences.side_stream():
                 return torch.empty(size, dtype=dtype, device=self.layout.device)
@@ -122,17 +119,6 @@ class FragmentStore:
         assert self.latest_mean is not None, "without a latest mean, every fragment has a copy"
         return self.latest_mean.of(fragment)
 
-    def share_mean(self) -> Tensor:
-        """Returns the flat tensor in which a compressing averager must keep the latest mean.
-
-        The mean is thus stored only once. Call it before the first round. The averager may write to
-        a fragment only between its snapshot and its correction.
-        """
-        if self.latest_mean is None:
-            return self.allocate(self.layout.size, self.layout.dtype, is_shared=False)
-        with self.fences.side_stream():
-            return self.latest_mean.share(self.max_fragment_size)
-
     def wait_mean_on_host(self, mean: Tensor) -> Tensor:
         """Returns a CPU copy of a vector that the communicator writes. Thread-safe."""
         with self.fences.side_stream():
@@ -149,16 +135,6 @@ class FragmentStore:
         staged.copy_(values, non_blocking=True)
         self.fences.wait_side_stream()  # the transport reads the result without any fence
         return staged
-
-    def from_host(self, values: Tensor) -> Tensor:
-        """Returns a fragment's `values` on the residual's device. Call it on the side stream.
-
-        The copy is asynchronous, so `values` must not change until the side stream has finished.
-        """
-        if self.fences.is_on_host:
-            return values
-        staged = self._incoming.view_like(values, self.max_fragment_size)
-        return staged.copy_(values, non_blocking=True)
 
     def is_finite(self, values: Tensor) -> bool:
         """Returns whether `values`, which are on the residual's device, are free of NaN and Inf."""
@@ -182,7 +158,7 @@ class FragmentStore:
     def forget_mean(self) -> None:
         """Declares the latest mean unknown and different between ranks, for one cycle."""
         assert self.latest_mean is not None
-        self.latest_mean.relocate(self.latest_mean.values)
+        self.latest_mean.forget()
         for entry in self.states:
             entry.forget_mean()
 
@@ -228,6 +204,38 @@ class FragmentStore:
             copies[slot.name] = memory.view(slot.shape)
         return copies
 
+    # Moving between the GPU and the host, on the side stream
+
+    def move(self, to_host: bool) -> None:
+        """Moves all tensors to the host or to the model's GPU, between two rounds. Takes the lock.
+
+        If an allocation fails, the error passes through, and the tensors stay where they are.
+        """
+        latest = self.latest_mean
+        assert latest is not None
+        self._allocates_on_host = to_host
+        try:
+            residual = self.allocate(len(self.residual), self.residual.dtype)
+            floors = self.allocate(len(self._floors), self.residual.dtype)
+            mean = self.allocate(len(self.residual), self.residual.dtype, is_shared=False)
+            copies = self.copies and self._allocate_copies(self.layout)
+            views = self._create_views(self.fragments, self.layout, residual, floors)
+        finally:
+            self._allocates_on_host = self.fences.is_on_host
+
+        latest.replace_storage(mean.copy_(latest.values))
+        with self.lock:
+            self.fences.before_communicator_access()
+            self.residual = residual.copy_(self.residual)
+            self._floors = floors.copy_(self._floors)
+            if copies and self.copies:
+                torch._foreach_copy_(list(copies.values()), list(self.copies.values()))
+            self.copies = copies
+            for entry, own_views in zip(self.states, views, strict=True):
+                entry.replace_memory(own_views, copies)
+            self.fences.is_offloaded = self._allocates_on_host = to_host
+            self.fences.after_communicator_access()
+
     # Changing the layout, on the side stream
 
     def allocate_partition(self, fragments: int, layout: FlatLayout) -> Partition:
@@ -268,9 +276,9 @@ class FragmentStore:
         layout.convert(self.residual, self.layout, residual, added if self.is_released else None)
         if self.latest_mean is not None:
             mean = self.allocate(layout.size, layout.dtype, is_shared=False)
-            self.latest_mean.relocate(
-                layout.convert(self.latest_mean.values, self.layout, mean, added)
-            )
+            layout.convert(self.latest_mean.values, self.layout, mean, added)
+            self.latest_mean.replace_storage(mean)
+            self.latest_mean.forget()
         self.layout = layout
         self.residual = residual
 
@@ -278,21 +286,26 @@ class FragmentStore:
         self, count: int, layout: FlatLayout, residual: Tensor
     ) -> list[FragmentState]:
         """Returns `count` fragments without pending corrections, and allocates their buffers."""
-        fragments = layout.cut(count)
+        views = self._create_views(layout.cut(count), layout, residual, self._floors)
+        return list(map(FragmentState, views))
+
+    def _create_views(
+        self, fragments: list[ModelFragment], layout: FlatLayout, residual: Tensor, floors: Tensor
+    ) -> list[FragmentViews]:
         # A round averages one fragment, so all of them share one send buffer.
         largest = max(fragment.size for fragment in fragments)
         send_buffer = self.allocate(largest, residual.dtype, is_shared=False)
         residuals = residual.split([fragment.size for fragment in fragments])
-        floors = self._floors.split([fragment.buffer_size for fragment in fragments])
-        parts = zip(fragments, residuals, floors, strict=True)
-        if not self.fences.is_offloaded:
-            return [FragmentState(FragmentViews(*part, send_buffer)) for part in parts]
+        own_floors = floors.split([fragment.buffer_size for fragment in fragments])
+        parts = zip(fragments, residuals, own_floors, strict=True)
+        if residual.device.type == layout.device.type:
+            return [FragmentViews(*part, send_buffer) for part in parts]
         staging = DeviceStaging(layout)
-        return [FragmentState(OffloadedViews(*part, send_buffer, staging)) for part in parts]
+        return [OffloadedViews(*part, send_buffer, staging) for part in parts]
 
     def _set_states(self, states: list[FragmentState]) -> None:
         self.states = states
         self.fragments = [entry.views.fragment for entry in states]
         self.max_fragment_size = max(fragment.size for fragment in self.fragments)
         if self.latest_mean is not None:
-            self.latest_mean.set_fragments(self.fragments, self.max_fragment_size)
+            self.latest_mean.set_fragments(self.fragments)

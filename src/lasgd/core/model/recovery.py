@@ -12,8 +12,7 @@ from __future__ import annotations
 import math
 from functools import partial
 
-from torch import Tensor
-
+from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.core.model.fragment_state import FragmentState
 from lasgd.core.model.fragment_store import FragmentStore
 from lasgd.core.model.hooks import ReplicaHooks
@@ -104,12 +103,14 @@ class Recovery:
             for entry in self._store.states:
                 entry.await_mean(is_needed)
 
-    def store_mean(self, entry: FragmentState, mean: Tensor, momentum: float) -> None:
+    def store_mean(self, entry: FragmentState, outcome: AllReduceResult, momentum: float) -> None:
         """Stores the other ranks' mean of a fragment. Call it under the lock."""
+        mean = outcome.values
+        assert mean is not None
         latest = self._store.latest_mean
         # Only a rank that was merely disconnected has progress worth keeping.
         if self.reason is Health.RETURNING and latest is not None:
-            previous = latest.previous(entry.views)
+            previous = latest.previous(entry.views, outcome)
             entry.catch_up(mean, previous, 1.0 - momentum)  # z <- m + (1 - beta) (z - m')
         else:
             entry.replace(mean)  # z <- m

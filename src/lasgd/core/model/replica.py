@@ -44,14 +44,15 @@ the fences do nothing. They enclose the accesses to shared tensors:
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 
 import torch
 from torch import Tensor, nn
 
-from lasgd.core.collectives.requests import AllReduceInput, AllReduceResult, FailedResponse
+from lasgd.common import devices
+from lasgd.core.collectives.requests import AllReduceInput, AllReduceResult, FailedResponse, Momenta
 from lasgd.core.model.external_writes import ExternalWrites
 from lasgd.core.model.final_average import FinalAverage
 from lasgd.core.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule, FragmentCycle
@@ -69,8 +70,6 @@ from lasgd.core.update_rule.latest_mean import LatestMean
 from lasgd.core.update_rule.scales import UpdateScales, scaled_ranges
 
 Outcome = AllReduceResult | FailedResponse
-Momenta = Sequence[tuple[int, float]]
-"""The end offset and the outer momentum of each range of parameters in a fragment."""
 
 
 class Replica:
@@ -93,8 +92,8 @@ class Replica:
         fragments: The number of fragments.
         keeps_mean: Whether to keep the latest mean, which outer momentum needs.
         averages_on_host: Whether the residual and the latest mean are offloaded to CPU memory.
-        sends_from_device: Whether snapshots and means stay on the residual's device, because the
-            averager compresses them there.
+        sends_from_device: Whether snapshots stay on the residual's device, because the averager
+            compresses them there.
         hooks: Callbacks into the runtime. They can postpone a merge or set the outer momentum,
             and are notified of each mean, merge and recovery. The default hooks do nothing.
     """
@@ -230,8 +229,6 @@ class Replica:
         is_recovering = self.is_recovering
         if is_recovering:
             views.sent.zero_()  # weight 0 alone would not keep NaN out of the sum
-        if self.latest_mean is not None:
-            self.latest_mean.save_previous(views)
         self.counters.request(RankRequestFlags.NO_UPDATE, not has_update)
         values = views.sent if self.sends_from_device else self.store.to_host(views.sent)
         return AllReduceInput(
@@ -303,12 +300,12 @@ class Replica:
         entry.record_averaged()
 
         with self.fences.side_stream():
-            mean = outcome.values
-            if not self.sends_from_device:
-                mean = self.store.from_host(mean)
+            mean = devices.to_device(outcome.values, self.store.residual.device)
+            is_copy = mean is not outcome.values
+            outcome = replace(outcome, values=mean)
             views.round_ones(mean)
             if sent.weight:
-                self._report_mean(views, mean, momenta, outcome.is_sparse)
+                self._report_mean(views, outcome, momenta)
 
             with self.store.lock:
                 self.fences.before_communicator_access()
@@ -319,24 +316,25 @@ class Replica:
                     entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
                 else:
                     largest_momentum = max((beta for _, beta in momenta), default=0.0)
-                    self.recovery.store_mean(entry, mean, largest_momentum)
+                    self.recovery.store_mean(entry, outcome, largest_momentum)
                 if latest is not None:
                     own = self._own_momenta(momenta, sent, outcome, updating_share)
-                    latest.add_momentum(views, mean, own)  # r <- r + beta (m - m') ;  m' <- m
+                    latest.add_momentum(views, outcome, own)  # r <- r + beta (m - m') ;  m' <- m
                 self.fences.after_communicator_access()
-            if mean is not outcome.values:
+            if is_copy:
                 self.fences.wait_side_stream()  # the next round overwrites the source of that copy
 
     def _report_mean(
-        self, views: FragmentViews, mean: Tensor, momenta: Momenta, is_sparse: bool
+        self, views: FragmentViews, outcome: AllReduceResult, momenta: Momenta
     ) -> None:
         """Passes the `on_mean` hook a function that returns the unamplified mean on demand."""
         latest = self.latest_mean
-        if is_sparse and latest is not None:
+        assert outcome.values is not None
+        if outcome.is_sparse and latest is not None:
             # A sparse round has multiplied the update of the mean by its gain.
-            self.hooks.on_mean(views, partial(latest.without_gain, views, mean, momenta))
+            self.hooks.on_mean(views, partial(latest.undo_update, views, outcome, momenta))
         else:
-            self.hooks.on_mean(views, mean.detach)
+            self.hooks.on_mean(views, outcome.values.detach)
 
     def _own_momenta(
         self,
@@ -386,7 +384,7 @@ class Replica:
                 self.writes.pending.clear()
             # Copies with their own memory are renewed now, because there may be no latest mean to
             # send in their place. Copies in the memory of r are left to `hand_over`.
-            if store.copies is not None:
+            if store.copies is not None and not self._copies_once:
                 self._copy(pending)
             self.fences.after_training_access()
 
@@ -410,8 +408,11 @@ class Replica:
 
     # 4. Hand over
 
-    def hand_over(self) -> None:
-        """Copies the fragments that are sent next, after `merge`. It never blocks or allocates."""
+    def hand_over(self, has_changed: bool = False) -> None:
+        """Copies the fragments that are sent next, after `merge`. It never blocks or allocates.
+
+        `has_changed` means that the model has changed since an earlier call in this step.
+        """
         store = self.store
         if not store.uses_copies or store.is_frozen:
             return
@@ -424,11 +425,22 @@ class Replica:
             if self.copy_schedule.wants_all or self.is_recovering or self.writes.pending:
                 count = ALL_FRAGMENTS
             due = [store.states[index] for index in self.cycle.upcoming(count)]
-            # A copy with its own memory is current if `merge` has just renewed it.
-            outdated = [entry for entry in due if entry.copies is None or entry.copied_step != step]
-            self._copy(outdated)
+            if has_changed:
+                self._copy(due)
+            elif count == ALL_FRAGMENTS or not self._copies_once:
+                self._copy(entry for entry in due if entry.copied_step != step)
+            elif self.copy_schedule.is_round_near:
+                self._copy(entry for entry in due if entry.copied_step is None)
         finally:
             store.lock.release()
+
+    @property
+    def _copies_once(self) -> bool:
+        """Whether a fragment is copied once per round, instead of being kept up to date.
+
+        A copy to the host stalls the training stream, whereas one within a device is cheap.
+        """
+        return self.fences.is_offloaded and self.latest_mean is not None and len(self.fragments) > 1
 
     def hand_over_all(self) -> None:
         """Enables copies, and copies the whole model. It may block, so call it before training."""

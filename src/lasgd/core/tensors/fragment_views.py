@@ -247,19 +247,25 @@ class DeviceStaging:
         self.layout = layout
         self.part_size = min(MAX_PART_SIZE, math.ceil(layout.size / MIN_PARTS))
         """The size of a part, before its boundaries are aligned with rows."""
-        self._capacity = min(layout.size, self.part_size + max(s.row_size for s in layout.slots))
+        self._row_size = max(slot.row_size for slot in layout.slots)
 
     @cached_property
     def residual(self) -> Tensor:
-        """Memory for the residual of one part."""
-        return self._allocate(self._capacity)
+        """Memory for the residual of one part. The parts shrink until the GPU has room for one."""
+        while True:
+            try:
+                return self._allocate(min(self.layout.size, self.part_size + self._row_size))
+            except RuntimeError as error:
+                if not devices.is_out_of_memory(error) or self.part_size <= self._row_size:
+                    raise
+            self.part_size //= 2
 
     @cached_property
     def floors(self) -> Tensor:
         """Memory for the floors of the buffers in one part."""
         buffers = [slot for slot in self.layout.slots if slot.section is Section.BUFFER]
         buffer_size = sum(slot.end - slot.begin for slot in buffers)
-        return self._allocate(min(self._capacity, buffer_size))
+        return self._allocate(min(len(self.residual), buffer_size))
 
     @torch.inference_mode(False)
     def _allocate(self, size: int) -> Tensor:
@@ -297,6 +303,7 @@ class OffloadedViews(FragmentViews):
     def _parts(self) -> list[_Part]:
         """The fragment's parts. The training thread creates them, because only it may use MPS."""
         staging = self._staging
+        memory = staging.residual  # which determines the size of the parts
         parts = []
         first_floor = 0
         for piece in staging.layout.split(self.fragment, staging.part_size):
@@ -304,7 +311,7 @@ class OffloadedViews(FragmentViews):
             residual = self.residual[offset : offset + piece.size]
             floors = self.floors[first_floor : first_floor + piece.buffer_size]
             first_floor += piece.buffer_size
-            on_device = staging.residual[: piece.size]
+            on_device = memory[: piece.size]
             # Nothing is sent from the staging buffer, so it may stand in for the send buffer.
             staged = FragmentViews(piece, on_device, staging.floors[: len(floors)], on_device)
             parts.append(_Part(staged, residual, floors))

@@ -6,6 +6,7 @@ On MPS, which only the training thread may use, the other thread has to ask for 
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import threading
 from collections import deque
@@ -24,7 +25,8 @@ class ModelReader:
     def __init__(self, fences: StreamFences):
         self._fences = fences
         self._training_thread = threading.get_ident()
-        self._requests: deque[tuple[Sequence[Tensor], queue.Queue[list[Tensor]]]] = deque()
+        self._requests: deque[tuple[Sequence[Tensor], queue.Queue[list[Tensor] | None]]] = deque()
+        self._is_closed = False
 
     @property
     def needs_training_thread(self) -> bool:
@@ -40,15 +42,23 @@ class ModelReader:
         if not self.needs_training_thread or threading.get_ident() == self._training_thread:
             with self._fences.training_stream():
                 return _to_host(tensors)
-        reply: queue.Queue[list[Tensor]] = queue.Queue()
+        reply: queue.Queue[list[Tensor] | None] = queue.Queue()
         self._requests.append((tensors, reply))
-        try:
-            return reply.get(timeout=timeout_s)
-        except queue.Empty:
-            raise LasgdError(
-                f"the script has taken no step for {timeout_s:g} s, and only its own thread may "
-                f"read the weights on {self._fences.device.type}"
-            ) from None
+        # `close` sets its flag before it reads the requests, so one of the two threads notices.
+        with contextlib.suppress(queue.Empty):
+            if not self._is_closed and (copies := reply.get(timeout=timeout_s)) is not None:
+                return copies
+        raise LasgdError(
+            f"the script has ended or taken no step for {timeout_s:g} s, and only its own thread "
+            f"may read the weights on {self._fences.device.type}"
+        )
+
+    def close(self) -> None:
+        """Makes all waits for the training thread fail, so that their threads can be joined."""
+        self._is_closed = True
+        while self._requests:
+            _, reply = self._requests.popleft()
+            reply.put(None)
 
     def serve(self) -> None:
         """Makes the copies that other threads wait for.

@@ -31,6 +31,11 @@ class StreamFences:
         """The device of the model."""
         self.is_offloaded = is_offloaded
         """True if the residual and the latest mean of a GPU model are in CPU memory."""
+        self._fallback: contextlib.AbstractContextManager = contextlib.nullcontext()
+
+    def set_fallback(self, fallback: contextlib.AbstractContextManager) -> None:
+        """Makes `side_stream` enter this context too, while the averages are on the GPU."""
+        self._fallback = fallback
 
     @property
     def is_on_host(self) -> bool:
@@ -100,7 +105,8 @@ class _EventFences(StreamFences):
     @contextlib.contextmanager
     def side_stream(self) -> Iterator[None]:
         self._side_stream.wait_event(self._training_event)
-        with devices.use_stream(self.device, self._side_stream):
+        fallback = contextlib.nullcontext() if self.is_offloaded else self._fallback
+        with devices.use_stream(self.device, self._side_stream), fallback:
             yield
 
     def training_stream(self) -> contextlib.AbstractContextManager[None]:

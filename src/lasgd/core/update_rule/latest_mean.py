@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from lasgd.core.collectives.codec_implementations import tile_size
+from lasgd.core.collectives.requests import AllReduceResult, Momenta
 from lasgd.core.tensors.flat_layout import ModelFragment
 from lasgd.core.tensors.fragment_views import FragmentViews
 
@@ -39,9 +40,6 @@ class LatestMean:
         self._known: set[int] = set()
         """The indices of the fragments that have been averaged at least once."""
         self._fragments: Sequence[ModelFragment] = ()
-        self._previous: Tensor | None = None
-        """The previous mean of the fragment being averaged. Needed only if the averager overwrites
-        `_values`."""
 
     @property
     def values(self) -> Tensor:
@@ -51,77 +49,69 @@ class LatestMean:
         """
         return self._values
 
-    def set_fragments(self, fragments: Sequence[ModelFragment], largest: int) -> None:
-        """Resizes the scratch buffers for new `fragments` of at most `largest` elements."""
+    def set_fragments(self, fragments: Sequence[ModelFragment]) -> None:
+        """Sets the fragments that must have been averaged for `is_complete`."""
         self._fragments = fragments
-        if self._previous is not None:
-            self._previous = self._values.new_empty(largest)
 
-    def relocate(self, values: Tensor) -> None:
-        """Replaces the storage by `values`, for a new layout without a previous mean."""
+    def replace_storage(self, values: Tensor) -> None:
+        """Keeps the mean in `values` from now on, which the caller has filled."""
         self._values = values
+
+    def forget(self) -> None:
+        """Declares that no fragment has a previous mean."""
         self._known = set()
 
-    def share(self, largest: int) -> Tensor:
-        """Returns the storage, for an averager that writes each new mean into it.
-
-        `largest` is the number of elements in the largest fragment.
-        """
-        if self._previous is None:
-            self._previous = self._values.new_empty(largest)
-        return self._values
-
-    def save_previous(self, views: FragmentViews) -> None:
-        """Saves a fragment's previous mean before a round, if the averager will overwrite it."""
-        if self._previous is not None:
-            self._previous[: views.parameter_end].copy_(self._slice(views))
-
     def add_momentum(
-        self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]
+        self, views: FragmentViews, outcome: AllReduceResult, momenta: Momenta
     ) -> None:
-        """Adds `momentum * (mean - previous mean)` to a fragment's residual and stores `mean`.
+        """Adds `momentum * (mean - previous mean)` to a fragment's residual, and stores the mean.
 
-        Overwrites `views.sent`.
+        It may overwrite `views.sent`.
         """
-        if self.is_known(views):
-            previous = self.previous(views)
-            for run, beta in _momentum_runs(momenta):
-                vectors = (mean[run], previous[run], views.residual_parameters[run])
-                # On a CPU, the update of a chunk stays in the cache, which saves two passes.
-                length = tile_size(mean) if mean.is_cpu else len(mean)
-                chunks = [vector.split(length) for vector in vectors]
-                for new, old, residual in zip(*chunks, strict=True):
-                    update = torch.sub(new, old, out=views.sent[: len(new)])
-                    residual.add_(update, alpha=beta)
-        # An averager that shares the storage has stored the mean itself.
-        if self._previous is None:
-            self._values[views.fragment.begin : views.fragment.end].copy_(mean)
+        assert outcome.values is not None
+        self._add_update(views, outcome, views.residual, momenta)
+        # After a compressed round, both are the same memory, and nothing is copied.
+        self.of(views.fragment).copy_(outcome.values)
         self._known.add(views.fragment.index)
+
+    def undo_update(
+        self, views: FragmentViews, outcome: AllReduceResult, shares: Momenta
+    ) -> Tensor:
+        """Returns a copy of a round's mean, without these `shares` of its latest update."""
+        assert outcome.values is not None
+        mean = outcome.values.clone()
+        self._add_update(views, outcome, mean, [(end, -share) for end, share in shares])
+        return mean
+
+    def previous(self, views: FragmentViews, outcome: AllReduceResult) -> Tensor:
+        """Returns the mean of a fragment's parameters before the round of `outcome`."""
+        if outcome.add_update is None:
+            return self._slice(views)
+        return self.undo_update(views, outcome, [(views.parameter_end, 1.0)])[: views.parameter_end]
+
+    def _add_update(
+        self, views: FragmentViews, outcome: AllReduceResult, target: Tensor, momenta: Momenta
+    ) -> None:
+        mean = outcome.values
+        if mean is None or not momenta or not self.is_known(views):
+            return
+        if outcome.add_update is not None:
+            outcome.add_update(target, momenta)
+            return
+        # On a CPU, the update of a tile stays in the cache, which saves two passes.
+        length = tile_size(mean) if mean.is_cpu else len(mean)
+        for run, beta in _momentum_runs(momenta):
+            tiles = [vector[run].split(length) for vector in (mean, self._slice(views), target)]
+            for new, old, tile in zip(*tiles, strict=True):
+                tile.add_(torch.sub(new, old, out=views.sent[: len(new)]), alpha=beta)
 
     def of(self, fragment: ModelFragment) -> Tensor:
         """Returns a view of a fragment's latest mean, including its buffers."""
         return self._values[fragment.begin : fragment.end]
 
-    def without_gain(
-        self, views: FragmentViews, mean: Tensor, momenta: Sequence[tuple[int, float]]
-    ) -> Tensor:
-        """Returns a copy of `mean` as if a sparse round had not amplified its update."""
-        mean = mean.clone()
-        if self.is_known(views):
-            previous = self.previous(views)
-            for run, beta in _momentum_runs(momenta):
-                mean[run].lerp_(previous[run], beta)
-        return mean
-
     def is_known(self, views: FragmentViews) -> bool:
         """Returns whether a fragment has been averaged before, and thus has a previous mean."""
         return views.fragment.index in self._known
-
-    def previous(self, views: FragmentViews) -> Tensor:
-        """Returns a view of the previous mean of the parameters in the current round."""
-        if self._previous is None:
-            return self._slice(views)
-        return self._previous[: views.parameter_end]
 
     def drift(self, views: FragmentViews, is_exact: bool = False) -> float:
         """Returns the L2 distance of a fragment's snapshot from its previous mean, or NaN.
@@ -154,7 +144,7 @@ class LatestMean:
         return self._values[begin : begin + views.parameter_end]
 
 
-def _momentum_runs(momenta: Sequence[tuple[int, float]]) -> Iterator[tuple[slice, float]]:
+def _momentum_runs(momenta: Momenta) -> Iterator[tuple[slice, float]]:
     """Yields the slice and the outer momentum of each range in `AllReduceInput.momenta`."""
     begin = 0
     for end, beta in momenta:

@@ -10,7 +10,11 @@ from torch import Tensor
 
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.codecs import Codec
-from lasgd.core.collectives.compressed_all_reduce import CompressedAllReduce, chunk_blocks
+from lasgd.core.collectives.compressed_all_reduce import (
+    CompressedAllReduce,
+    CompressedRound,
+    chunk_blocks,
+)
 from lasgd.core.collectives.requests import (
     AllReduceInput,
     AllReduceMean,
@@ -69,20 +73,19 @@ class InMemoryAllReduce:
         if self._by_rank and purpose is RoundPurpose.ORDINARY:
             codec = self._run_state.codec
         if codec is not None and (not first.exact or self._run_state.end_plan.uses_latest_mean):
-            mean = self._compressed_mean(codec, contributions, is_final=first.exact)
-            return AllReduceResult(mean, header, is_sparse=codec.name == "sparse")
+            return self._compressed_mean(codec, contributions, header, is_final=first.exact)
 
         mean = _exact_mean(contributions)
         if self._by_rank and not first.exact and purpose is not RoundPurpose.STATUS:
             # Compressed rounds send differences from the latest mean, so it must stay current.
             for rank in self._members:
-                self._by_rank[rank].store_mean(mean, first.sent.begin)
+                self._by_rank[rank].latest[first.sent.begin :][: len(mean)].copy_(mean)
         return AllReduceResult(mean, header)
 
     def _compressed_mean(
-        self, codec: Codec, contributions: Sequence[AllReduceInput], is_final: bool
-    ) -> Tensor:
-        """Runs a compressed round for all members, and returns a view of the latest mean."""
+        self, codec: Codec, contributions: Sequence[AllReduceInput], header: Tensor, is_final: bool
+    ) -> AllReduceResult:
+        """Runs a compressed round for all members. Its values are a view of the latest mean."""
         first = contributions[0]
         all_reduces = [self._by_rank[rank] for rank in self._members]
         size = first.values.numel()
@@ -92,21 +95,23 @@ class InMemoryAllReduce:
             encoded -= first.buffers
         buffers = [replace(sent, values=sent.values[encoded:]) for sent in contributions]
         buffer_mean = _exact_mean(buffers)
+        add_update = None
         if encoded and not is_final:
             inputs = [replace(sent, values=sent.values[:encoded]) for sent in contributions]
-            self._exchange_encoded(codec, all_reduces, inputs)
+            add_update = self._exchange_encoded(codec, all_reduces, inputs).add_update
         end = first.begin + size
         for all_reduce in all_reduces:
             all_reduce.latest[first.begin + encoded : end].copy_(buffer_mean)
-        return all_reduces[0].latest[first.begin : end]
+        mean = all_reduces[0].latest[first.begin : end]
+        return AllReduceResult(mean, header, codec.name == "sparse", add_update=add_update)
 
     def _exchange_encoded(
         self,
         codec: Codec,
         all_reduces: Sequence[CompressedAllReduce],
         inputs: Sequence[AllReduceInput],
-    ) -> None:
-        """Runs the reduce-scatter and the all-gather, with copies in place of messages."""
+    ) -> CompressedRound:
+        """Runs a round with copies in place of messages, and returns the first member's part."""
         owners = self._run_state.round_format.owners
         if len(owners) != len(all_reduces):
             owners = [True] * len(all_reduces)
@@ -127,6 +132,7 @@ class InMemoryAllReduce:
         for each, own in zip(rounds, rows, strict=True):
             torch._foreach_copy_(own.gathered, reduced)
             each.finish()
+        return rounds[0]
 
 
 def _exact_mean(contributions: Sequence[AllReduceInput]) -> Tensor:

@@ -67,15 +67,6 @@ class Averager:
 
         Raises PeerError.
         """
-        total, weight, arrived_s = self._wait_weighted_sum(request, header, timeout_s)
-        if not weight:  # no rank has contributed
-            return AllReduceResult(None, header), arrived_s
-        return AllReduceResult(total.div_(weight), header), arrived_s
-
-    def _wait_weighted_sum(
-        self, request: AllReduceMean, header: Tensor, timeout_s: float
-    ) -> tuple[Tensor, float, float]:
-        """Returns the weighted sum of the ranks' values, its total weight and its arrival time."""
         sent = request.sent
         if sent.values.numel():
             # The all-reduce works in place, but the correction needs the sent values afterwards.
@@ -88,14 +79,18 @@ class Averager:
             vector.mul_(sent.weight)
         _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
         self._check(header)
-        return vector, math.fsum(_weights(header)), arrived_s
+        weight = math.fsum(_weights(header))
+        if not weight:  # no rank has contributed
+            return AllReduceResult(None, header), arrived_s
+        # A GPU may round the quotient differently, so it is computed on the host.
+        return AllReduceResult(vector.div_(weight), header), arrived_s
 
     def _check(self, header: Tensor) -> None:
         """Raises MalformedMessageError for an invalid header. Call it before the mean changes."""
         check_header(header.numpy(), self._group.members)
 
     def follow_replica(self) -> None:
-        """Called after the replica's layout has changed. The base class has nothing to update."""
+        """Called after the replica has replaced its memory. The base class has nothing to do."""
 
     def set_members(self, members: Sequence[int]) -> None:
         """Discards the communication buffers after a membership change."""
@@ -119,9 +114,15 @@ class CompressingAverager(Averager):
         self._format = run_state.round_format
         # Values are compressed where the residual is, so only the codes pass through the host.
         assert replica.sends_from_device
-        latest = replica.parameters(replica.store.share_mean())
+        latest = replica.parameters(self._latest_mean)
         replica.fences.after_training()  # orders the communicator's first access after that copy
         self._all_reduce = CompressedAllReduce(group.rank, group.members, latest, replica.fences)
+
+    @property
+    def _latest_mean(self) -> Tensor:
+        """The replica's own vector, which compressed rounds update in place."""
+        assert self._replica.latest_mean is not None
+        return self._replica.latest_mean.values
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -140,22 +141,8 @@ class CompressingAverager(Averager):
         is_ordinary = sent.purpose is RoundPurpose.ORDINARY and not request.exact
         if codec is not None and is_ordinary and sent.values.numel():
             return self._wait_compressed(codec, sent, header, timeout_s)
-        return self._wait_uncompressed(request, header, timeout_s)
-
-    # Rounds in full precision
-
-    def _wait_uncompressed(
-        self, request: AllReduceMean, header: Tensor, timeout_s: float
-    ) -> tuple[AllReduceResult, float]:
         self._all_reduce.free_buffers()
-        if request.exact:
-            return super().wait_mean(request, header, timeout_s)
-        total, weight, arrived_s = self._wait_weighted_sum(request, header, timeout_s)
-        if not weight:
-            return AllReduceResult(None, header), arrived_s
-        # Later rounds may be compressed, and then encode their differences from this mean.
-        values = self._all_reduce.store_mean(total, request.sent.begin, weight)
-        return AllReduceResult(values, header), arrived_s
+        return super().wait_mean(request, header, timeout_s)
 
     # Compressed rounds
 
@@ -191,14 +178,15 @@ class CompressingAverager(Averager):
 
         # The latest mean changes only after the last communication that can fail, so that a failed
         # round leaves it as it was.
+        add_update = None
         if encoded is not None:
             encoded.finish()
+            add_update = encoded.add_update
         mean = self._all_reduce.latest[sent.begin : end]
         if buffers is not None:
             buffers.write(mean[parameters:])
         has_buffers = not is_sparse or buffers is not None
-        result = AllReduceResult(mean, header, is_sparse=is_sparse, has_buffers=has_buffers)
-        return result, arrived_s
+        return AllReduceResult(mean, header, is_sparse, has_buffers, add_update), arrived_s
 
     def _encode(self, codec: Codec, sent: AllReduceInput) -> CompressedRound | None:
         """Encodes the values. Returns None for a sparse round of a fragment with only buffers."""
@@ -325,12 +313,12 @@ class CompressingAverager(Averager):
     # Changes of the layout or the members
 
     def follow_replica(self) -> None:
-        """Switches to the replica's new latest mean after its layout has changed.
+        """Switches to the replica's new latest mean, after a change of its layout or its device.
 
-        A cycle of full-precision rounds then makes that mean equal on all ranks.
+        With a new layout, a cycle of full-precision rounds makes that mean equal on all ranks.
         """
         self._all_reduce.free_buffers()
-        self._all_reduce.replace_mean(self._replica.store.share_mean())
+        self._all_reduce.replace_mean(self._latest_mean)
 
     def set_members(self, members: Sequence[int]) -> None:
         """Reassigns the chunks to `members`, and discards the communication buffers."""

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from lasgd.common.errors import DivergenceError, InternalError
@@ -60,6 +61,7 @@ class Communicator(BackgroundComponent):
         context: RankContext,
         rounds: RoundExecutor,
         membership: MembershipManager,
+        move_averages: Callable[[], None],
     ):
         coroutine = None
         if context.algorithm.communicate is not None:
@@ -77,6 +79,7 @@ class Communicator(BackgroundComponent):
         self._run_state = context.run_state
         self._rounds = rounds
         self._membership = membership
+        self._move_averages = move_averages
         self._is_first_round = True
 
     def close(self) -> None:
@@ -132,6 +135,7 @@ class Communicator(BackgroundComponent):
         if self._lifecycle.failure is not None:  # `close` needs no check: it ends the sleep below
             return StopResponse()
 
+        self._move_averages()  # between the GPU and the host, if that is due
         due_at_s = self._rounds.schedule(pause_s)
         interval_s = self._run_state.pace.round_interval_s if pause_s else 0.0
         copy_schedule = self._context.replica.copy_schedule

@@ -14,6 +14,9 @@ RequestHandlers = Mapping[type, Callable[[Any], Answer]]
 """Maps each request type of an algorithm to the function that executes it, blocking, on the
 training thread."""
 
+COMPUTATION_TIMEOUT_S = 600.0
+"""How long a background thread may take for the rest of its round, once it has been closed."""
+
 
 class RuntimeComponent:
     """Base class for a rank's background threads and monitors.
@@ -109,12 +112,13 @@ class BackgroundComponent(RuntimeComponent):
         self.begin()
 
     def wait_closed(self, timeout_s: float) -> None:
-        """Joins the background thread for up to `timeout_s`.
+        """Joins the background thread, for longer than `timeout_s` if it is still computing.
 
-        The thread is a daemon, so it cannot block process exit.
+        Closing has ended its waits, but a round of a large model takes many seconds. If Python
+        exits while any thread is within an operation of PyTorch, the process aborts.
         """
         if self._thread.ident is not None:
-            self._thread.join(timeout_s)
+            self._thread.join(max(timeout_s, COMPUTATION_TIMEOUT_S))
 
     @property
     def is_alive(self) -> bool:

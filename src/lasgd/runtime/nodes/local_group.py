@@ -131,7 +131,9 @@ def _wait_nodes(world: Peers, process_group: dist.ProcessGroup, timeout_s: float
     The ranks are exchanged as integers in authenticated messages. The default process group
     is not authenticated, and using it could start NCCL between hosts.
     """
-    own_ranks = dist.get_process_group_ranks(process_group)
+    own_ranks = [dist.get_rank()]
+    if process_group.size() > 1:  # a group of one rank need not be known to PyTorch
+        own_ranks = dist.get_process_group_ranks(process_group)
     payloads = world.wait_exchange("node ranks", encode(own_ranks), timeout_s)
     nodes = decode_all(payloads, range(world.world_size), "node ranks", schema=list[Rank])
     return tuple(sorted({tuple(sorted(ranks)) for ranks in nodes}))

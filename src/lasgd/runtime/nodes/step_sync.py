@@ -229,7 +229,7 @@ class NodeSync(LoopSync):
         self._may_merge = is_current
         self._replica.merge()
         self._may_merge = lambda fragment: False
-        self._replica.hand_over()
+        self._replica.hand_over(has_changed=self._weights.is_sharded)
         if self._writes.detector is not None:
             self._writes.detector.accept()
 

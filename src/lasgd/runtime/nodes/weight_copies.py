@@ -26,7 +26,7 @@ class NodeWeights:
     def __init__(self, module: nn.Module, process_group: dist.ProcessGroup, is_sharded: bool):
         self.is_sharded = is_sharded
         self._process_group = process_group
-        self._is_leader = dist.get_rank(process_group) == 0
+        self._is_leader = process_group.rank() == 0
         self._local = local_names(module)
         self._places = self._find(module)
         self.whole = module
@@ -108,7 +108,7 @@ class NodeWeights:
             if source is not None and source is not target:
                 target.copy_(source)
             replicated.append(target.detach())
-        if replicated:
+        if replicated and self._process_group.size() > 1:
             dist._broadcast_coalesced(self._process_group, replicated, BUFFER_BYTES, 0)
 
 
