@@ -19,7 +19,18 @@ from lasgd.algorithms import registry
 ROOT = Path(lasgd.__file__).parent
 
 LIBRARY = ("core", "algorithms", "communication", "config", "runtime", "storage", "api")
-LAYERS = ("system", "common", *LIBRARY, "ddp", "launcher", "emulation", "recipe", "lab", "commands")
+LAYERS = (
+    "system",
+    "common",
+    *LIBRARY,
+    "ddp",
+    "launcher",
+    "selftest",
+    "emulation",
+    "recipe",
+    "lab",
+    "commands",
+)
 """The top level of the package. Each layer may import from itself and from those before it."""
 
 MODULES = {

@@ -63,10 +63,9 @@ class AveragingConfig:
 
     algorithm_settings: Mapping[str, Any] | None = None
     """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco"."""
-    wire: str = "auto"
-    """The format in which "lasgd" sends averages, such as "fp32", "int8" or "sparse". "auto" adapts
-    the format to the speed of the link. `WIRE_FORMATS` in core/collectives/codecs.py lists them
-    all."""
+    wire: str = field(default_factory=lambda: os.environ.get("LASGD_WIRE") or "auto")
+    """The format in which "lasgd" sends averages: "fp32", "int8" or "sparse". The default is
+    LASGD_WIRE, or else "auto", which adapts the format to the speed of the link."""
     fragments: int | Literal["auto"] = "auto"
     """The number of slices that the model is split into. Each round averages one slice. "auto"
     means 4, or 1 for a tiny model without outer momentum."""
@@ -75,9 +74,9 @@ class AveragingConfig:
     30 s apart. "auto" means 1, and for "lasgd" 0.5 to 3, by the CPU time of a round and the
     number of ranks."""
     averages_on: str = field(default_factory=lambda: os.environ.get("LASGD_AVERAGES_ON") or "auto")
-    """Where to keep the averaging buffers of a GPU model: "device" or "host". They take about three
-    times the memory of the parameters. The default is LASGD_AVERAGES_ON, or else "auto", which uses
-    the GPU if it has ample free memory."""
+    """Where to keep the averaging buffers of a GPU model: "device" or "host". They take about ten
+    bytes per parameter. The default is LASGD_AVERAGES_ON, or else "auto", which uses the GPU if it
+    has room after the first two steps."""
     ddp: bool = False
     """Whether "sync_sgd" uses DistributedDataParallel. The training loop must then call
     `averaging.model(x)`."""

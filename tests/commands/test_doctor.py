@@ -13,10 +13,10 @@ def test_the_exit_code_is_1_only_if_something_is_wrong(monkeypatch, capsys):
         DiagnosticResult("host name", "localhost", "On several hosts, rename it."),
     ]
     monkeypatch.setattr(doctor, "check_host", lambda _: found)
-    assert main(["doctor", "--skip-devices"]) == 0
+    assert main(["doctor"]) == 0
     assert capsys.readouterr().out.startswith("This machine can train. The notes")
     found.append(failure("disk", "0 GB free", "Free some space."))
-    assert main(["doctor", "--skip-devices"]) == 1
+    assert main(["doctor"]) == 1
     output = capsys.readouterr().out
     assert output.startswith("This machine cannot train: 0 GB free. Free some space.\n")
     assert output.endswith("error disk: 0 GB free\n      -> Free some space.\n")

@@ -49,7 +49,7 @@ with pytest.raises(lasgd.ConfigurationError, match="--elastic` instead of torchr
 from lasgd.commands.app import main
 from lasgd.commands.device_checks import check_devices
 
-assert main(["doctor", "--skip-devices"]) in (0, 1)
+assert main(["doctor"]) in (0, 1)
 assert [result.remedy for result in check_devices()] == [""]
 """
 

@@ -15,7 +15,17 @@ from cyclopts import App, CycloptsError, Parameter, UnusedCliTokensError
 from pydantic import ValidationError
 from rich.text import Text
 
-from lasgd.commands import compare, doctor, inference, lighthouse, run, simulate, train, watch
+from lasgd.commands import (
+    compare,
+    doctor,
+    inference,
+    lighthouse,
+    run,
+    selftest,
+    simulate,
+    train,
+    watch,
+)
 from lasgd.commands.options import assign_help_groups, format_validation_error
 from lasgd.commands.unexpected_errors import describe_unexpected_error
 from lasgd.common.errors import ConfigurationError, LasgdError
@@ -52,7 +62,8 @@ app.command(watch.watch, help=watch.HELP, sort_key=3)
 app.command(simulate.simulate, help=simulate.HELP, sort_key=5)
 app.command(compare.compare, help=compare.HELP, sort_key=6)
 app.command(lighthouse.lighthouse, help=lighthouse.HELP, sort_key=8)
-app.command(doctor.doctor, help=doctor.HELP, sort_key=9)
+app.command(selftest.selftest, help=selftest.HELP, sort_key=9)
+app.command(doctor.doctor, help=doctor.HELP, sort_key=10)
 
 _IMAGE_COMMANDS = (train.train, inference.predict, inference.evaluate, simulate.simulate)
 _EXTRAS = dict.fromkeys(_IMAGE_COMMANDS, "train") | {compare.compare: "compare"}

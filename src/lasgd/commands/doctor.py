@@ -16,9 +16,9 @@ from lasgd.launcher.processes.safe_output import print_line
 
 HELP = (
     "Say whether this machine can train, or can join a run.\n\nNo run needs this check first. "
-    "Without arguments, it checks this machine, and trains a small model on its GPUs or its CPU. "
-    "With --join, it connects to a run instead, or names the likely cause if it cannot. The exit "
-    "code is 0 unless something prevents a run."
+    "Without arguments, it checks this machine. With --join, it also connects to a run, or names "
+    "the likely cause if it cannot. The exit code is 0 unless something prevents a run. To check "
+    "training itself, use `lasgd selftest`."
 )
 
 
@@ -27,7 +27,6 @@ def doctor(
     *,
     address: str | None = None,
     out: Path = Path("runs"),
-    skip_devices: bool = False,
 ) -> int:
     """Runs `lasgd doctor` and returns its exit code.
 
@@ -36,18 +35,13 @@ def doctor(
         address: HOST:PORT of the run's first machine, if this machine cannot reach it at the
             address in the invitation.
         out: Folder whose disk is checked.
-        skip_devices: Do not train on this host's devices. --join implies it.
     """
     invitation = Invitation.given(join, address)
     results = check_host(out)
     task = "train"
-    if invitation is not None:  # the run may need the devices, so they are not checked
+    if invitation is not None:
         task = f"join the run at {invitation.address}"
         results.append(_check_invitation(invitation))
-    elif not skip_devices:
-        from lasgd.commands.device_checks import check_devices  # imports torch
-
-        results += check_devices()
     print_line(f"{_verdict(results, task)}\n")
     is_healthy = print_results(results)
     return 0 if is_healthy else 1

@@ -19,9 +19,10 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 import torch
+import torch.cuda.nccl
 from torch import Tensor
 
-from lasgd.common.errors import ConfigurationError, unknown_name_error
+from lasgd.common.errors import ConfigurationError, format_bytes, unknown_name_error
 
 INTERCHANGEABLE_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The dtypes in which the same tensor of a model may differ between ranks. All of them are averaged
@@ -163,6 +164,17 @@ def device_name(device: torch.device) -> str:
     return device.type
 
 
+def describe(device: torch.device) -> str:
+    """Returns the name of a device, with its memory and the versions of its libraries."""
+    parts = [device_name(device)]
+    if memory := read_memory(device):
+        parts.append(format_bytes(memory.capacity_bytes))
+    if device.type == "cuda" and torch.distributed.is_nccl_available():
+        nccl = ".".join(map(str, torch.cuda.nccl.version()))
+        parts += [f"CUDA or ROCm {torch.version.cuda or torch.version.hip}", f"NCCL {nccl}"]
+    return ", ".join(parts)
+
+
 def distributed_backend(device: torch.device) -> str:
     """Returns the backend of `torch.distributed` for tensors on `device`."""
     return {"cuda": "nccl", "xpu": "xccl"}.get(device.type, "gloo")
@@ -180,13 +192,15 @@ class DeviceMemory(NamedTuple):
     peak_bytes: int
     """The most memory that tensors have taken. Cached blocks do not count, because the allocator
     releases them when it runs out of memory."""
+    reserved_bytes: int
+    """The memory that the allocator holds now, including cached blocks."""
 
 
 def read_memory(device: torch.device) -> DeviceMemory | None:
     """Returns the memory of a GPU, or None for a CPU or if the driver does not report it."""
     if device.type == "mps":
         used_bytes = torch.mps.driver_allocated_memory()
-        return DeviceMemory(torch.mps.recommended_max_memory(), used_bytes)
+        return DeviceMemory(torch.mps.recommended_max_memory(), used_bytes, used_bytes)
     if not has_streams(device):
         return None
     module = _module(device)
@@ -197,7 +211,15 @@ def read_memory(device: torch.device) -> DeviceMemory | None:
     return DeviceMemory(
         capacity_bytes=free_bytes + module.memory_reserved(device),
         peak_bytes=module.max_memory_allocated(device),
+        reserved_bytes=module.memory_reserved(device),
     )
+
+
+def reset_peak_memory(device: torch.device) -> None:
+    """Frees the cache of a GPU, and begins to measure a new peak."""
+    if has_streams(device):
+        _module(device).empty_cache()
+        _module(device).reset_peak_memory_stats(device)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

@@ -99,12 +99,12 @@ class Engine:
             writes=workers.write_monitor,
             expects_backward=lambda: any(each.expects_pass for each in reductions),
         )
-        self._context = workers.context
+        self.context = workers.context
         # Lockstep reports a silent rank, and a program may pause for any time.
-        self._context.peer_stats.stall_detector.mute()
+        self.context.peer_stats.stall_detector.mute()
         self._stepped = threading.Condition()
         self._stepped_s = time.perf_counter()
-        self._context.interval_callbacks.append(self._wait_while_idle)
+        self.context.interval_callbacks.append(self._wait_while_idle)
         workers.sync.wait_synchronized()
         if cluster.rank == 0:
             self._inform(f"{VARIABLE}=unchanged leaves the optimizer as it is")
@@ -115,8 +115,8 @@ class Engine:
     def add_pass(self, status: Status) -> Status:
         """Returns the `status` of a pass with what the engine has noticed."""
         problem = status.problem
-        if self._context.lifecycle.failure or self._context.run_state.end:
-            problem = f"averaging has stopped ({self._context.lifecycle.failure or 'on request'})"
+        if self.context.lifecycle.failure or self.context.run_state.end:
+            problem = f"averaging has stopped ({self.context.lifecycle.failure or 'on request'})"
         is_faster = self._is_link_faster
         self._is_link_faster = False
         buffers = self._buffer_watch.add_pass() if self._buffers else []
@@ -136,14 +136,14 @@ class Engine:
     @property
     def sent_bytes(self) -> int:
         """The payload that this rank has sent in rounds."""
-        return self._context.group.bytes_sent
+        return self.context.group.bytes_sent
 
     def describe_rounds(self) -> tuple[str, float, float, float]:
         """Returns the wire format, its bits per element, the staleness and the distance."""
-        controller = self._context.run_state.round_format.controller
+        controller = self.context.run_state.round_format.controller
         bits = 32 * controller.size_ratio(controller.codec)
-        distance = math.hypot(*self._context.replica.recovery.drifts.copy().values())
-        return controller.wire, bits, self._context.counters.staleness.recent_steps, distance
+        distance = math.hypot(*self.context.replica.recovery.drifts.copy().values())
+        return controller.wire, bits, self.context.counters.staleness.recent_steps, distance
 
     def _inform(self, description: str) -> None:
         if self._first_line:
@@ -163,21 +163,21 @@ class Engine:
         self._resume_rounds(float("inf"))
         self._workers.close()
         # A GPU may still be merging from the buffers that are about to be freed.
-        self._context.replica.fences.wait_training_access()
+        self.context.replica.fences.wait_training_access()
 
     def _before_step(self) -> None:
-        if self._context.lifecycle.phase is LifecyclePhase.READY:
+        if self.context.lifecycle.phase is LifecyclePhase.READY:
             # If averaging began in the closure of a step, that step has run without hooks.
             self._workers.write_monitor.accept()
             self._workers.start()
-            self._context.counters.skip_step_duration()
+            self.context.counters.skip_step_duration()
         self._workers.before_step()
 
     def _after_step(self, skipped: int) -> None:
         self._workers.after_step(skipped)
         if self._workers.placement.is_decided:
             self._say_first_line()
-        steps = self._context.counters.local_steps
+        steps = self.context.counters.local_steps
         self._is_link_faster |= self.link_share.add_step(steps, self.sent_bytes)
         self._resume_rounds(time.perf_counter())
 
@@ -189,7 +189,7 @@ class Engine:
     def _wait_while_idle(self, kind: str, begin_s: float, end_s: float) -> None:
         """Blocks the communicator after a round while the program evaluates, or has finished."""
         if kind == "round":
-            idle_s = max(IDLE_S, IDLE_STEPS * self._context.counters.step_s)
+            idle_s = max(IDLE_S, IDLE_STEPS * self.context.counters.step_s)
             with self._stepped:
                 self._stepped.wait_for(lambda: end_s - self._stepped_s < idle_s)
 

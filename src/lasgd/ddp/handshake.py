@@ -46,8 +46,8 @@ class Handshake:
         supports_cpu = dist.distributed_c10d.get_backend(self._group) in ("gloo", "lasgd")
         self._device = "cpu" if supports_cpu else wrapper.device
 
-    def wait_compared(self, mode: str, tensors: Sequence[Tensor]) -> None:
-        """Raises ConfigurationError unless all ranks have the same lasgd, mode and model."""
+    def wait_compared(self, mode: str, wire: str, tensors: Sequence[Tensor]) -> None:
+        """Raises ConfigurationError unless all ranks have the same lasgd, settings and model."""
         # PyTorch's class begins by gathering its number of parameters. This collective matches
         # that all-gather, so a rank without lasgd raises an error too, and does not hang.
         counts = self._wait_all_gather(torch.tensor([-1]))
@@ -62,6 +62,7 @@ class Handshake:
         own = {
             "version of lasgd": f"{__version__} (protocol {PROTOCOL_VERSION})",
             "mode (LASGD_DDP)": mode,
+            "wire format (LASGD_WIRE)": wire,
             "model": f"{elements:,} elements (shape checksum {zlib.crc32(str(shapes).encode()):x})",
         }
         rows = self.wait_gathered(own, dict[str, str])

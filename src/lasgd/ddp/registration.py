@@ -14,6 +14,7 @@ from torch import Tensor
 
 from lasgd.common.errors import ConfigurationError, PeerError
 from lasgd.common.torch_distributed import group_timeout_s
+from lasgd.config import AveragingConfig
 from lasgd.core.update_rule.families import read_variable
 from lasgd.ddp.coordinator import Coordinator
 from lasgd.ddp.handshake import Handshake
@@ -23,6 +24,11 @@ from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
 
 MIN_TIMEOUT_S = 5.0
+NOT_CONNECTED = (
+    "lasgd cannot connect the ranks. Allow TCP connections between them, name their interface in "
+    "NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME, and set LASGD_SECRET to the same value on all ranks "
+    "or on none"
+)
 
 _coordinators: dict[Any, Coordinator] = {}
 """The coordinator of the default process group, by group, because a program may recreate it."""
@@ -33,7 +39,9 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Re
 
     Returns None if lasgd cannot connect the ranks. Raises ConfigurationError and PeerError.
     """
-    read_variable()  # a misspelled family is refused now, even if the run will stay exact
+    # A misspelled variable is refused now, even if the run will stay exact.
+    read_variable()
+    config = AveragingConfig(lighthouse=None)
     tensors = list(wrapper._module_parameters)
     if arguments.get("broadcast_buffers") is not False:
         tensors += wrapper.modules_buffers
@@ -41,7 +49,7 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Re
     if coordinator:
         coordinator.wait_reached(Status("wrapper"))
     handshake = Handshake(wrapper)
-    handshake.wait_compared(mode, tensors)
+    handshake.wait_compared(mode, config.wire, tensors)
     coordinator = coordinator or _wait_coordinator(handshake)
 
     if coordinator and mode != "exact":
@@ -61,6 +69,13 @@ def wait_ended() -> None:
     while _coordinators:
         _, coordinator = _coordinators.popitem()
         coordinator.wait_closed(_describe_exit(coordinator.cluster.rank))
+
+
+def current_coordinator() -> Coordinator:
+    """Returns the coordinator of the default process group. Raises PeerError if it has none."""
+    if dist.group.WORLD not in _coordinators:
+        raise PeerError(NOT_CONNECTED)
+    return _coordinators[dist.group.WORLD]
 
 
 def stats() -> dict[str, float]:
@@ -90,11 +105,7 @@ def _wait_coordinator(handshake: Handshake) -> Coordinator | None:
     cluster = Cluster(handshake)
     if not cluster.is_connected:
         cluster.peers.leave()
-        report(
-            "using exact DDP, because lasgd cannot connect the ranks. Allow TCP connections "
-            "between them, name their interface in GLOO_SOCKET_IFNAME, and set LASGD_SECRET "
-            "to the same value on all ranks or on none"
-        )
+        report(f"using exact DDP, because {NOT_CONNECTED}")
         return None
     _coordinators[dist.group.WORLD] = Coordinator(cluster, timeout_s)
     # Unlike `atexit`, this also runs in a forked rank, and never in a fork of this process.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import faulthandler
 import functools
 import os
 import signal
@@ -164,3 +165,12 @@ def accept_signals_as_child() -> None:
         # The group runs in the terminal's background, but may write to it.
         signal.signal(signal.SIGTTOU, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+
+
+def dump_stacks_on_sigterm() -> None:
+    """Makes SIGTERM print the stacks of all threads, even while they are blocked outside Python.
+
+    On Windows, it does nothing.
+    """
+    if sys.platform != "win32":
+        faulthandler.register(signal.SIGTERM, chain=True)

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lasgd.communication.backend.process_group import Work
+from lasgd.communication.backend.process_group import Work, uncompiled
 
 BACKEND = "simulated_nccl"
 
@@ -23,6 +23,7 @@ groups: list[SimulatedNccl] = []
 """All groups of this process. C++ code may hold no other reference to their Python objects."""
 
 
+@uncompiled
 class SimulatedNccl(dist.ProcessGroup):
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta):
         super().__init__(rank, size)

@@ -7,13 +7,14 @@
 # pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
 from __future__ import annotations
 
+import inspect
 import os
 import sys
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -22,6 +23,19 @@ from torch import Tensor
 from lasgd.common.devices import wait_device
 from lasgd.communication.backend import collectives
 from lasgd.communication.backend.collectives import Members, Operation
+
+T = TypeVar("T")
+
+
+def uncompiled(cls: type[T]) -> type[T]:
+    """Keeps torch.compile from tracing the methods of a class.
+
+    C++ code calls them also within a compiled function, where tracing them fails.
+    """
+    for name, method in list(vars(cls).items()):
+        if inspect.isfunction(method) and not name.startswith("__"):
+            setattr(cls, name, torch._disable_dynamo(method))
+    return cls
 
 
 class _Future(torch.futures.Future):
@@ -35,6 +49,7 @@ class _Future(torch.futures.Future):
         return super().then(callback)
 
 
+@uncompiled
 class Work(dist.Work):
     """The handle of one collective."""
 
@@ -120,6 +135,7 @@ BACKEND = "lasgd"
 Tensors = Sequence[Tensor]
 
 
+@uncompiled
 class EncryptedProcessGroup(dist.ProcessGroup):
     """Collectives on dense tensors of any device, which are copied through the host's memory.
 
@@ -290,6 +306,7 @@ def _refuse(feature: str) -> NoReturn:
     )
 
 
+@uncompiled
 class LoneGroup(dist.ProcessGroup):
     """A group of one rank, with the collectives that DDP calls. NCCL would allocate for them."""
 

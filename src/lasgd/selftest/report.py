@@ -1,0 +1,150 @@
+"""The results of the self-test, and the text that is printed and saved."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from lasgd.common.errors import escape_controls, format_bytes, format_ranks
+from lasgd.ddp.notices import format_duration
+from lasgd.launcher.network.invitation import INVITATION
+
+RESULTS_FILE = "results.json"
+HEARTBEAT_FILE = "heartbeat"
+EXIT_CHECK = "an exit within a round"
+
+_FOLDER = re.compile(r"""(?<![\w.:/])(?:[A-Za-z]:)?[/\\](?:[^/\\"'\n:]+[/\\])+""")
+_PACKAGE = re.compile(r".*[/\\]((?:lasgd|torch)[/\\].*)")
+_IPV4 = re.compile(r"\b\d{1,3}(\.\d{1,3}){3}\b")
+_IPV6 = re.compile(r"(?<![\w:])([\da-f]{0,4}:){2,7}[\da-f]{1,4}\b")
+
+
+class Measurement(msgspec.Struct):
+    """One row of the forecast's table."""
+
+    step_s: float
+    device_bytes: int
+    host_bytes: int
+    loss: float | None  # JSON has no NaN
+
+
+class Forecast(msgspec.Struct):
+    """What one rank has measured under DDP and under lasgd."""
+
+    parameters: int
+    steps: int
+    compute_s: float
+    """The time of a step without any communication."""
+    latency_s: float
+    bytes_per_s: float
+    ddp: Measurement
+    is_ddp_estimated: bool
+    lasgd: Measurement
+    is_averaging: bool
+    notes: list[str]
+
+
+class RankResults(msgspec.Struct):
+    """How far one rank has come."""
+
+    versions: dict[str, str] = {}
+    device: str = "unknown device"
+    finished: dict[str, str] = {}
+    """The checks that have ended without a failure, each with any reason why it was skipped."""
+    current: str = "the start"
+    forecast: Forecast | None = None
+    problem: str = ""
+    is_bad_input: bool = False
+    is_consequence: bool = False
+    """Whether the rank has failed only after another one."""
+    output: str = ""
+    """The end of the rank's output after a failure, which has the stacks."""
+
+
+def describe_check(name: str, skipped: str) -> str:
+    """Returns the line of a check that has not failed."""
+    return f"skipped  {name}: {skipped}" if skipped else f"ok       {name}"
+
+
+def describe_result(ranks: Sequence[RankResults]) -> str:
+    """Returns the forecast, the failures and the verdict."""
+    paragraphs = []
+    if forecast := ranks[0].forecast:
+        paragraphs += _describe_forecast(forecast)
+    if len({each.versions.get("torch") for each in ranks if each.versions}) > 1:
+        paragraphs.append(
+            "The machines have different versions of PyTorch, which its own backends may not "
+            "support. Install the same on all of them, or use `lasgd run`."
+        )
+
+    failures: dict[str, list[int]] = {}
+    has_cause = any(each.problem and not each.is_consequence for each in ranks)
+    for rank, each in enumerate(ranks):
+        if each.problem and not (each.is_consequence and has_cause):
+            what = f"({each.current}): {each.problem.rstrip('.')}."
+            failures.setdefault(what, []).append(rank)
+    lines = [f"FAILED on {format_ranks(where)} {what}" for what, where in failures.items()]
+    return "\n\n".join([*paragraphs, "\n".join(lines) or "The self-test has passed."])
+
+
+def _describe_forecast(forecast: Forecast) -> list[str]:
+    link = (
+        f"The link all-reduces {8e-6 * forecast.bytes_per_s:,.1f} Mbit/s, with a latency of "
+        f"{format_duration(forecast.latency_s)}. The model has {forecast.parameters:,} parameters, "
+        f"and a step takes {format_duration(forecast.compute_s)} without communication."
+    )
+    row = "{:<26}{:>14}{:>12}{:>13}{:>22}".format
+    loss_title = f"loss after {forecast.steps} steps"
+    table = [row("", "time per step", "GPU memory", "host memory", loss_title)]
+    ddp_name = "DDP (time estimated)" if forecast.is_ddp_estimated else "DDP"
+    own_name = f"lasgd (auto: {'averaging' if forecast.is_averaging else 'exact'})"
+    for name, each in ((ddp_name, forecast.ddp), (own_name, forecast.lasgd)):
+        on_device = format_bytes(each.device_bytes) if each.device_bytes else "-"
+        loss = "not finite" if each.loss is None else f"{each.loss:.4f}"
+        memory = on_device, format_bytes(each.host_bytes)
+        table.append(row(name, format_duration(each.step_s), *memory, loss))
+
+    speed_up = forecast.ddp.step_s / forecast.lasgd.step_s
+    verdict = f"Forecast: lasgd takes {speed_up:.2f} times as many steps per second as DDP."
+    if not forecast.is_averaging:
+        verdict += " It would stay exact here, so it would not help."
+    return [link, "\n".join(table), "\n".join([verdict, *(f"lasgd: {n}" for n in forecast.notes)])]
+
+
+def describe_report(ranks: Sequence[RankResults]) -> str:
+    """Returns the whole report. It must be passed through `redact`."""
+    machines: dict[str, list[int]] = {}
+    for rank, each in enumerate(ranks):
+        versions = [f"{name} {version}" for name, version in each.versions.items()]
+        machines.setdefault(", ".join([*versions, each.device]), []).append(rank)
+    paragraphs = [
+        "Report of lasgd selftest",
+        "\n".join(f"{format_ranks(where)}: {what}" for what, where in machines.items()),
+        "\n".join(describe_check(*check) for check in ranks[0].finished.items()),
+        describe_result(ranks),
+    ]
+    for rank, each in enumerate(ranks):
+        if each.output:
+            paragraphs.append(f"Rank {rank} ({each.current}): {each.problem}\n{each.output}")
+    return "\n\n".join(filter(None, paragraphs)) + "\n"
+
+
+def redact(text: str, names: Iterable[str]) -> str:
+    """Removes folders, addresses, invitations and the `names` of users, hosts and secrets.
+
+    >>> redact('File "/home/ann/lib/torch/nn/x.py" on gpu7 (10.0.0.7, fe80::7)', ["gpu7"])
+    'File "torch/nn/x.py" on REDACTED (REDACTED, REDACTED)'
+    """
+
+    def shorten(folder: re.Match[str]) -> str:
+        package = _PACKAGE.fullmatch(folder[0])
+        return package[1] if package else ""
+
+    text = _FOLDER.sub(shorten, escape_controls(text))
+    for pattern in (INVITATION, _IPV4, _IPV6):
+        text = pattern.sub("REDACTED", text)
+    for name in sorted(filter(None, names), key=len, reverse=True):
+        text = re.sub(rf"(?<![^\W_]){re.escape(name)}(?![^\W_])", "REDACTED", text)
+    return text

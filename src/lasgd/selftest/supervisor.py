@@ -1,0 +1,254 @@
+"""Watches the worker of one rank, and exchanges its results with the other ranks.
+
+The supervisors use only the launcher's store, so they can still report if the process group fails.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import os
+import platform
+import signal
+import socket
+import sys
+import tempfile
+import time
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.common.interrupts import signal_handler
+from lasgd.common.protocol import PROTOCOL_VERSION
+from lasgd.common.version import __version__
+from lasgd.communication.backend.initialization import EncryptedStore
+from lasgd.communication.backend.rank_environment import Launch
+from lasgd.communication.network.secret import Secret
+from lasgd.communication.network.store_client import StoreClient
+from lasgd.launcher.processes.child import ChildProcess, describe_exit, wait_stopped
+from lasgd.launcher.processes.safe_output import print_line
+from lasgd.selftest import report
+from lasgd.selftest.report import RankResults
+
+T = TypeVar("T")
+
+WORKER = ("-P", "-m", "lasgd.selftest.worker")
+DEFAULT_PORT = 29500
+POLL_INTERVAL_S = 0.25
+GRACE_S = 3.0
+"""How long a worker may continue after another one has failed, and take to write its stacks."""
+ANSWER_S = 30.0
+"""How long the other supervisors may take to answer, once the workers have ended."""
+MAX_OUTPUT_CHARACTERS = 20_000
+SLURM_VARIABLES = {
+    "RANK": "SLURM_PROCID",
+    "WORLD_SIZE": "SLURM_NTASKS",
+    "LOCAL_RANK": "SLURM_LOCALID",
+}
+
+ONE_RANK = (
+    "the self-test needs at least two ranks. Start it like a DDP program, as in `lasgd run "
+    "--machines 2 -- lasgd selftest` or `torchrun --nnodes 2 ... -m lasgd selftest`"
+)
+
+
+class Introduction(msgspec.Struct):
+    """What each supervisor tells the others before it starts its worker."""
+
+    versions: dict[str, str]
+    arguments: list[str]
+    names: list[str]
+    """The names of the user and the machine, which another rank's error may quote."""
+
+
+class Supervisor:
+    """Runs the self-test of one rank."""
+
+    def __init__(self, arguments: list[str], timeout_s: float):
+        """`arguments` are passed to the worker, which hangs if it is silent for `timeout_s`."""
+        for name, slurm_name in SLURM_VARIABLES.items():
+            if slurm_name in os.environ:
+                os.environ.setdefault(name, os.environ[slurm_name])
+        self._rank = int(os.environ.get("RANK", 0))
+        self._world_size = int(os.environ.get("WORLD_SIZE", 1))
+        self._is_speaker = os.environ.get("LOCAL_RANK", "0") == "0"
+        self._arguments = arguments
+        self._timeout_s = timeout_s
+        self._versions = {
+            "lasgd": f"{__version__} (protocol {PROTOCOL_VERSION})",
+            "torch": str(torch.__version__),
+            "Python": platform.python_version(),
+            "on": platform.platform(),
+        }
+        self._names = [socket.getfqdn(), socket.gethostname(), os.environ.get("MASTER_ADDR", "")]
+        with contextlib.suppress(OSError, KeyError):  # a container's user may have no name
+            self._names.append(getpass.getuser())
+        self._results = RankResults()
+        self._printed = 0  # the number of checks
+        self._store: Any = None
+        self._is_interrupted = False
+
+    def run(self, out: Path) -> int:
+        """Runs all checks, writes the report to `out`, and returns the exit code."""
+        try:
+            self._wait_introduced()
+            with signal_handler(self._interrupt, [signal.SIGINT, signal.SIGTERM]):
+                self._wait_worker()
+        except (LasgdError, dist.DistError, OSError) as error:
+            self._results.problem = str(error)
+            self._results.is_bad_input = isinstance(error, ConfigurationError)
+
+        # A launcher that has seen another rank fail must not end this one before it has reported.
+        with signal_handler(lambda *_: None, [signal.SIGTERM]):
+            self._results.versions = self._versions
+            self._results.output = self._redact(self._results.output)
+            silent = RankResults(current="its report", problem="it has not answered")
+            rows = self._wait_gathered("results", self._results, self._answer_s)
+            ranks = [each or silent for each in rows]
+            if self._is_speaker:
+                print_line(f"\n{self._redact(report.describe_result(ranks))}")
+                out.write_text(self._redact(report.describe_report(ranks)), encoding="utf-8")
+                print_line(f"The report is in {out}. It has no secret, user name or address.")
+            self._wait_gathered("written", True, GRACE_S)  # the store may end with rank 0
+        if any(each.is_bad_input for each in ranks):
+            return 2
+        return int(any(each.problem for each in ranks))
+
+    @property
+    def _answer_s(self) -> float:
+        if self._is_interrupted:
+            return GRACE_S
+        # After a success here, another rank may still hang at its exit.
+        return ANSWER_S if self._results.problem else ANSWER_S + self._timeout_s
+
+    def _interrupt(self, *_: Any) -> None:
+        self._is_interrupted = True
+
+    def _redact(self, text: str) -> str:
+        return report.redact(text, [*self._names, os.environ.get("LASGD_SECRET", "")])
+
+    # The other ranks
+
+    def _wait_introduced(self) -> None:
+        """Connects to the store. Raises ConfigurationError if the ranks are not alike."""
+        if self._world_size < 2:
+            raise ConfigurationError(ONE_RANK)
+        self._store = _wait_store(timedelta(seconds=self._timeout_s))
+        own = Introduction(self._versions, self._arguments, self._names)
+        for rank, other in enumerate(self._wait_gathered("introduction", own, self._timeout_s)):
+            if other is None:
+                raise LasgdError(
+                    f"rank {rank} has not started. Start the self-test on all machines"
+                )
+            self._names = [*self._names, *other.names]
+            if other.versions.get("lasgd") != self._versions["lasgd"]:
+                raise ConfigurationError(
+                    "the machines have different versions of lasgd. Install the same on all of them"
+                )
+            if other.arguments != self._arguments:
+                raise ConfigurationError("the ranks have different options. Give all the same")
+
+    def _wait_gathered(self, name: str, value: T, timeout_s: float) -> list[T | None]:
+        """Returns the `value` of each rank, or None for a rank that has not sent it in time."""
+        values: list[T | None] = [None] * self._world_size
+        values[self._rank] = value
+        deadline_s = time.perf_counter() + timeout_s
+        # The store may have ended with its machine, and another version may send anything.
+        with contextlib.suppress(LasgdError, dist.DistError, msgspec.DecodeError):
+            if self._store is not None:
+                self._store.set(f"{name}/{self._rank}", msgspec.json.encode(value))
+            while self._store is not None and None in values and time.perf_counter() < deadline_s:
+                for rank, known in enumerate(values):
+                    if known is None and self._store.check([key := f"{name}/{rank}"]):
+                        values[rank] = msgspec.json.decode(self._store.get(key), type=type(value))
+                time.sleep(POLL_INTERVAL_S)
+        return values
+
+    # The worker
+
+    def _wait_worker(self) -> None:
+        with tempfile.TemporaryDirectory(prefix="lasgd-", ignore_cleanup_errors=True) as name:
+            folder = Path(name)
+            (folder / report.HEARTBEAT_FILE).touch()
+            # The store exists already, also if rank 0 would otherwise create it.
+            variables = {"TORCHELASTIC_USE_AGENT_STORE": "True", "LASGD_RUN": ""}
+            argv = [sys.executable, *WORKER, name, *self._arguments]
+            worker = ChildProcess(argv, folder / "output", env=os.environ | variables)
+            try:
+                problem = self._wait_ended(worker, folder)
+            finally:
+                wait_stopped([worker], signal.SIGTERM, GRACE_S)
+                worker.wait_killed()
+            self._read_results(folder)
+            output = (folder / "output").read_text(encoding="utf-8", errors="replace")
+
+        if problem:
+            self._results.problem = self._results.problem or problem
+            self._results.output = output[-MAX_OUTPUT_CHARACTERS:]
+        else:
+            self._results.finished[report.EXIT_CHECK] = ""
+            self._print_checks()
+
+    def _wait_ended(self, worker: ChildProcess, folder: Path) -> str:
+        """Waits until the worker has exited or must be stopped. Returns the problem, if any."""
+        stop_s = float("inf")
+        while True:
+            time.sleep(POLL_INTERVAL_S)
+            code = worker.poll()
+            self._read_results(folder)
+            silent_s = time.time() - (folder / report.HEARTBEAT_FILE).stat().st_mtime
+            if code == 0:
+                return ""
+            if self._is_interrupted:
+                return "it was interrupted"
+            if code is not None or silent_s > self._timeout_s:
+                break
+            if time.perf_counter() > stop_s:
+                self._results.is_consequence = True
+                return "it was stopped, because another rank has failed"
+            if self._count_failures(0):
+                stop_s = min(stop_s, time.perf_counter() + GRACE_S)
+
+        self._count_failures(1)
+        if code is None:
+            return f"no progress for {self._timeout_s:g} s. The report has the stacks of all ranks"
+        return f"the process {describe_exit(code)}"
+
+    def _count_failures(self, added: int) -> int:
+        try:
+            return self._store.add("failures", added)
+        except (LasgdError, dist.DistError):  # the store has ended with its machine
+            return 1
+
+    def _read_results(self, folder: Path) -> None:
+        with contextlib.suppress(OSError):  # the worker is still starting
+            content = (folder / report.RESULTS_FILE).read_bytes()
+            saved = msgspec.json.decode(content, type=RankResults)
+            saved.is_consequence |= self._results.is_consequence
+            self._results = saved
+        self._print_checks()
+
+    def _print_checks(self) -> None:
+        checks = list(self._results.finished.items())
+        for check in checks[self._printed :] if self._is_speaker else []:
+            print_line(report.describe_check(*check))
+        self._printed = len(checks)
+
+
+def _wait_store(timeout: timedelta) -> Any:
+    """Connects to the store of the launcher, or creates one on rank 0."""
+    prefix = f"selftest-{os.environ.get('TORCHELASTIC_RESTART_COUNT', 0)}"
+    launch = Launch.from_environment()
+    if launch and launch.relay:
+        client = StoreClient(launch.relay, Secret(os.environ["LASGD_SECRET"]))
+        return EncryptedStore(client, prefix, timeout)
+    if not os.environ.get("MASTER_ADDR"):
+        raise ConfigurationError("MASTER_ADDR is not set. Set it to the host name of rank 0")
+    os.environ.setdefault("MASTER_PORT", str(DEFAULT_PORT))
+    store, _, _ = next(dist.rendezvous("env://", timeout=timeout))
+    return dist.PrefixStore(prefix, store)
