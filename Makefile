@@ -17,7 +17,7 @@ WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
 	$(addprefix tests/,algorithms common communication core storage system) \
 	--deselect tests/communication/transport/test_contract.py::TestZmqRelayed
 
-.PHONY: install windows train compare test test-smoke test-all test-wine check docs wheel
+.PHONY: install windows train compare test test-smoke test-all test-gpu test-wine check docs wheel
 
 install: .venv/installed-dev
 
@@ -44,6 +44,10 @@ test-all: test install .venv/vision windows  ## also frameworks, network namespa
 	@PYTHONPATH="$(CURDIR)/tests/cpu_torchvision:$(CURDIR)/.venv/vision" \
 	$(PYTEST) tests/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
 	@$(WINE_PYTEST) -m "not slow or windows" $(WINE_TESTS)
+
+# Pytest fails if it selects no test, so this cannot pass without a GPU.
+test-gpu: install  ## the tests that take a real GPU in place of the simulated device
+	@$(PYTEST) -m gpu
 
 test-wine: windows  ## the tests of `make test` and those marked `windows`, with Windows' Python
 	@$(WINE_PYTEST) -m "not slow or windows"

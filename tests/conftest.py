@@ -37,12 +37,14 @@ settings.load_profile("repeatable")
 _LINUX_MODULES = {
     "test_attacks",
     "test_data_coverage",
+    "test_ddp_on_devices",
     "test_device_costs",
     "test_linux_and_windows",
     "test_network_namespaces",
     "test_networks",
     "test_random_faults",
     "test_fuzz",
+    "test_selftest",
     "test_simulated_device",
     "test_stored_results",
 }
@@ -97,6 +99,18 @@ def seeded_generators() -> None:
     torch.default_generator.manual_seed(0)
 
 
+@pytest.fixture(autouse=True)
+def real_device(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Makes a real GPU the `current_device` of the tests that `on_devices` runs on it."""
+    marker = request.node.get_closest_marker("gpu")
+    with pytest.MonkeyPatch.context() as patches:
+        if marker and marker.args:
+            from simulated_device import device_of
+
+            patches.setattr("simulated_device.state.real_device", device_of(marker.args[0]))
+        yield
+
+
 @pytest.fixture
 def equal_speeds(monkeypatch) -> None:
     """Makes all ranks in this process count as equally fast.
@@ -129,7 +143,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 
 def _is_wanted_on_its_device(item: pytest.Item) -> bool:
-    marker = item.get_closest_marker("simulated_device")
+    marker = item.get_closest_marker("simulated_device") or item.get_closest_marker("gpu")
     limits = marker.kwargs if marker else {}
     return all(item.callspec.params[name] in values for name, values in limits.items())
 

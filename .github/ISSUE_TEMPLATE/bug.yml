@@ -21,11 +21,13 @@ body:
     validations:
       required: true
   - type: textarea
-    id: doctor
+    id: selftest
     attributes:
-      label: The output of `lasgd doctor` on each machine
+      label: The report of `lasgd selftest`
       description: >-
-        Leave out the lines `network`, `host name` and `disk` if you do not want to publish them. The command briefly trains
-        on your devices. If it asks for the `train` extra, install it as the message says.
+        Start it like your program, as in `lasgd run --machines 2 -- lasgd selftest`, and paste `lasgd-selftest.txt`. It has
+        no secret, user name or address. If the machines do not connect, add the output of `lasgd doctor` on each, without
+        the lines `network`, `host name` and `disk` if you do not want to publish them.
+      render: text
     validations:
       required: true

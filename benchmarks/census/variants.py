@@ -58,5 +58,9 @@ VARIANTS = {
     ),
     "pace: 0.5 steps per round": Variant(_FAST_LINK, options={"steps_per_round": 0.5}),
     "pace: 3 steps per round": Variant(_FAST_LINK, options={"steps_per_round": 3.0}),
+    "copies: one per round, as with averages on the host": Variant(
+        [Case(task, 8) for task in ("gpt", "conv", "experts", "flow", "gan")],
+        {"lasgd.core.model.replica.Replica._copies_once": True},
+    ),
     "ramp: none": Variant([Case("experts", 2, steps=0.25)], {RULE + "PACE_RAMP_STEPS": 1e-9}),
 }

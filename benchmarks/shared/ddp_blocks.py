@@ -134,3 +134,21 @@ def launcher(results: Mapping[str, Result]) -> str:
     bars = results["ddp_launcher"]["bars"] + results["windows_ddp"]["bars"]
     rows = [[bar["what"], format_value(bar["value"]) + bar["unit"]] for bar in bars]
     return table([["what", "measured"], *rows])
+
+
+def selftest_output(results: Mapping[str, Result]) -> str:
+    """Quotes the forecast that `lasgd selftest` has printed on the slow link."""
+    report = results["ddp_selftest"]["figures"]["runs"]["10 Mbit/s"]["report"]
+    (forecast,) = re.findall(r"The link all-reduces.*as DDP\.", report, re.DOTALL)
+    return f"```text\n{forecast}\n```"
+
+
+def devices(results: Mapping[str, Result]) -> str:
+    """Tabulates the bars on GPUs, the backend and the self-test that have a number."""
+    rows = [["what", "measured", "bar"]]
+    for name in ("ddp_devices", "cycle_cost", "backend_rate", "ddp_selftest"):
+        for bar in results[name]["bars"]:
+            if not (bar["holds"] and bar["value"] is True):
+                value = f"{format_value(bar['value'])}{bar['unit']}"
+                rows.append([bar["what"], value if bar["holds"] else f"**{value}**", bar["bar"]])
+    return table(rows)

@@ -13,6 +13,7 @@ Each package imports only from the packages that are listed above it:
     api             `attach` and `connect`
     ddp             the replacement for DistributedDataParallel
     launcher        `lasgd run`: invitations, processes, SSH, and Ray Train
+    selftest        `lasgd selftest`: checks of DDP training, and a forecast of its speed
     emulation       slow links and stragglers, for real and simulated runs
     recipe          `lasgd train`: image classification
     lab             the simulator, and comparisons of algorithms

@@ -116,3 +116,24 @@ def test_every_state_can_lead_to_averaging_and_an_illegal_event_changes_nothing(
     with pytest.raises(InternalError, match="faster in the state exact"):
         choice.move(Event.FASTER)
     assert choice.state is State.EXACT
+
+
+@pytest.mark.parametrize(
+    ("compute_s", "all_reduce_s", "averages"),
+    [
+        (0.5, 8.7, True),
+        (0.5, 2.5, True),
+        (1.2, 0.92, False),
+        (1.0, 0.56, False),
+        (4.0, 0.56, False),
+    ],
+)
+def test_an_all_reduce_that_the_backward_pass_hides_is_left_alone(
+    compute_s, all_reduce_s, averages
+):
+    """These are models of 0.5 to 7 B parameters, on links from 1 Gbit/s to InfiniBand."""
+    choice = Choice()
+    choice.add_estimate(all_reduce_s, compute_s / 3)
+    is_at_once = choice.next_event(is_forced=False) is Event.WAITS
+    wait_s = max(0.0, all_reduce_s - 2 * compute_s / 3)
+    assert (is_at_once or bool(find_switches(equal(compute_s), lambda _: wait_s))) == averages

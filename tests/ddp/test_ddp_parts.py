@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from datetime import timedelta
 from types import SimpleNamespace
 
 import numpy as np
@@ -15,12 +16,14 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
 import lasgd
+from lasgd.communication.backend.initialization import GroupFactory
 from lasgd.core.status.health import PersistenceTest
 from lasgd.ddp.handshake import AllReduceCost
 from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
+from lasgd.ddp.machines import Cluster
 from lasgd.ddp.monitor import Monitor
-from lasgd.ddp.optimizers import StepRates
+from lasgd.ddp.optimizers import StepRates, wait_mean
 from lasgd.ddp.timing import IterationTimer, IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
 
@@ -244,3 +247,44 @@ def test_a_program_without_a_wrapper_is_told_so_and_does_not_load_the_runtime(tm
     environment = os.environ | {"RANK": "0"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0 and "nothing was averaged" in done.stdout + done.stderr
+
+
+@pytest.mark.parametrize("ranks", [2, 24, 64])
+def test_a_fallback_leaves_equal_bfloat16_replicas_as_they_are(monkeypatch, ranks):
+    def ring(share: torch.Tensor) -> None:  # which rounds at every hop, as NCCL does
+        own = share.clone()
+        for _ in range(ranks - 1):
+            share.add_(own)
+
+    monkeypatch.setattr(torch.distributed, "all_reduce", ring)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: ranks)
+    weights = (0.02 * torch.randn(10_000)).bfloat16()
+    before = weights.clone()
+    wait_mean([weights])
+    assert torch.equal(weights, before)
+
+
+@pytest.mark.parametrize(
+    ("relay", "is_cpu_bound", "is_named"),
+    [("a:1", True, True), ("a:1", False, False), ("", True, False)],
+)
+def test_keep_backend_is_named_only_if_lasgds_backend_is_the_limit(relay, is_cpu_bound, is_named):
+    cluster = SimpleNamespace(relay=relay, cost=AllReduceCost(1e-4, 2e8, is_cpu_bound))
+    assert ("--keep-backend" in "".join(Cluster.describe_limit(cluster))) == is_named
+
+
+@pytest.mark.linux
+def test_the_nccl_group_of_a_machine_has_the_timeout_of_the_program(monkeypatch, tmp_path):
+    timeouts = []
+
+    def create(store, rank, size, options):
+        timeouts.append(options._timeout)
+        return torch.distributed.ProcessGroupGloo(store, rank, size)
+
+    create.Options = SimpleNamespace
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", create, raising=False)
+    monkeypatch.setattr("lasgd.common.devices.accelerator_type", lambda: "cuda")
+    launch = SimpleNamespace(folder=str(tmp_path), rank=0)
+    factory = SimpleNamespace(_launch=launch, _prefix="0", _own_backend="nccl")
+    GroupFactory._new_local_group(factory, [0], timedelta(hours=3), "node")
+    assert timeouts == [timedelta(hours=3)]

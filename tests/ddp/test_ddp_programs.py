@@ -223,6 +223,17 @@ def test_a_step_on_cuda_does_not_synchronize_and_the_memory_is_released(run):
     assert "80 were averaged" in first.output
 
 
+def test_a_node_has_the_timeout_of_the_program(run):
+    for rank in run("long_evaluation", machines=(0, 0, 1, 1)):
+        assert rank.result and "exact DDP" not in rank.output
+
+
+def test_a_node_of_one_rank_creates_no_process_group(run):
+    first, _ = run("like_trainer", LASGD_DDP="averaging")
+    assert first.result == {"groups": 1}
+    assert "20 were averaged" in first.output
+
+
 def test_a_deleted_model_is_freed_and_its_rounds_end(run):
     result = run("deleted")[0].result
     assert result["is_freed"]

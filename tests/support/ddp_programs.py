@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 import weakref
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
@@ -407,6 +408,22 @@ def deleted():
     gc.collect()
     gc.collect()
     return {"is_freed": weight() is None, "threads": [each.name for each in threading.enumerate()]}
+
+
+def long_evaluation():
+    """Rank 0 pauses for longer than PyTorch's default timeout, but not the program's."""
+    dist.distributed_c10d.default_pg_timeout = timedelta(seconds=2)
+    return Training(steps=20).run(lambda step: time.sleep(4 * ((RANK, step) == (0, 10))))
+
+
+def like_trainer():
+    """Transformers' Trainer looks for unused parameters, and its models have buffers."""
+    module = mlp()
+    module.register_buffer("frequencies", torch.ones(8), persistent=False)
+    training = Training(module, steps=20, find_unused_parameters=True)
+    training.model = torch.compile(training.model, backend="aot_eager")
+    training.run()
+    return {"groups": dist.get_pg_count()}
 
 
 def on_simulated_cuda():

@@ -1,4 +1,4 @@
-"""Runs tests on the simulated device.
+"""Runs tests on a real GPU if there is one, and otherwise on the simulated device.
 
     @on_devices("cpu", "cuda", "mps")
     def test_the_model_is_averaged(device): ...
@@ -7,8 +7,9 @@
     @pytest.mark.parametrize("wire", ["fp32", "sparse"])
     def test_whose_helpers_use_the_current_device(wire): ...
 
-A device cannot be removed from a process, so such a test runs with its fixtures in a worker process
-that has the device. It fails if it leaves a hazard in `simulated_device.hazards`.
+A test that sets or reads the simulation itself passes `is_simulated=True`. The simulated device
+cannot be removed from a process, so a test on it runs with its fixtures in a worker process. It
+fails if it leaves a hazard in `simulated_device.hazards`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import pytest
 import torch
 
 import simulated_device
+from lasgd.common import devices
 from warm_python import server
 
 TIMEOUT_S = 290.0
@@ -36,15 +38,25 @@ needs_simulated_device = pytest.mark.skipif(
 )
 
 
-def on_devices(*kinds: str, only: dict[str, list[Any]] | None = None) -> pytest.MarkDecorator:
+def is_real(kind: str) -> bool:
+    """Returns whether this machine has a real device of that kind."""
+    return simulated_device.settings.kind is None and devices.accelerator_type() == kind
+
+
+def on_devices(
+    *kinds: str, only: dict[str, list[Any]] | None = None, is_simulated: bool = False
+) -> pytest.MarkDecorator:
     """Parametrizes the argument `device`, a `torch.device`. "cpu" runs in pytest's own process."""
     cases = []
     for kind in kinds:
         if kind == "cpu":
             cases.append(pytest.param(torch.device("cpu"), id=kind))
             continue
-        marks = [pytest.mark.slow, needs_simulated_device]
-        marks.append(pytest.mark.simulated_device(kind, **only or {}))
+        marks = [pytest.mark.slow]
+        if is_real(kind) and not is_simulated:
+            marks.append(pytest.mark.gpu(kind, **only or {}))
+        else:
+            marks += [needs_simulated_device, pytest.mark.simulated_device(kind, **only or {})]
         cases.append(pytest.param(simulated_device.device_of(kind), marks=marks, id=kind))
     return pytest.mark.parametrize("device", cases)
 

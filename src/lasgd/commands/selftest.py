@@ -51,4 +51,4 @@ def selftest(
     from lasgd.selftest.supervisor import Supervisor  # imports torch
 
     count = round(float(size[1]) * UNITS[size[2]])
-    return Supervisor([str(count), str(step_time)], timeout).run(out)
+    return Supervisor(count, step_time, timeout).run(out)

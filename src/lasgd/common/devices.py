@@ -96,12 +96,25 @@ def select_device(name: str | torch.device = "auto") -> torch.device:
     device_type = resolve_device_type(str(name))
     if device_type == "cpu":
         return CPU
-    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
-    device = torch.device(device_type, local_rank % count_accelerators())
+    device = _local_device(device_type)
     if has_streams(device):
         # Otherwise every rank creates events and pinned memory in a context on GPU 0.
         torch.accelerator.set_device_index(device.index)
     return device
+
+
+def _local_device(device_type: str) -> torch.device:
+    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+    return torch.device(device_type, local_rank % count_accelerators())
+
+
+def local_gpu_id() -> str:
+    """Returns the UUID of the GPU that `select_device` would choose, or "" without streams."""
+    device_type = accelerator_type()
+    if device_type is None or not has_streams(torch.device(device_type)):
+        return ""
+    device = _local_device(device_type)
+    return str(_module(device).get_device_properties(device).uuid)
 
 
 def visible_devices_variable() -> str | None:

@@ -138,6 +138,10 @@ class Engine:
         """The payload that this rank has sent in rounds."""
         return self.context.group.bytes_sent
 
+    def on_round(self, callback: Callable[[], None]) -> None:
+        """Makes the communicator call `callback` whenever a mean has arrived."""
+        self.context.interval_callbacks.append(lambda kind, *_: kind == "round" and callback())
+
     def describe_rounds(self) -> tuple[str, float, float, float]:
         """Returns the wire format, its bits per element, the staleness and the distance."""
         controller = self.context.run_state.round_format.controller

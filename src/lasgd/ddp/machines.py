@@ -48,19 +48,19 @@ class Cluster:
         """The relay's address if all traffic between machines uses lasgd's connections, else ""."""
         proposed = handshake.wait_gathered(os.urandom(16).hex(), str)
         self._secret = Secret.from_environment() or Secret(proposed[0])
-        self._address = launch.address if launch else _wait_address(handshake)
-        if not self.relay:  # rounds replace the traffic of the program's own backend
-            self._address = interfaces.nccl_address(self._address)
         self._timeout_s = LAUNCHED_TIMEOUT_S if launch else CONNECT_TIMEOUT_S
 
-        messenger = self._create_messenger()
-        contacts = handshake.wait_gathered(messenger.contact, Contact)
-        self.peers = Peers(messenger, contacts, "control", owns_messenger=True)
-        self._group = RankGroup.from_transport(ZmqTransport(self.peers))
-        self.is_connected = all(handshake.wait_gathered(self._wait_connected(), bool))
+        # Rounds replace NCCL's traffic, so they prefer its interface if that connects the ranks.
+        address = launch.address if launch else _wait_address(handshake)
+        preferred = address if self.relay else interfaces.nccl_address(address)
+        has_choice = any(handshake.wait_gathered(preferred != address, bool))
+        self.is_connected = self._wait_connected(handshake, preferred)
+        if has_choice and not self.is_connected:
+            self.peers.leave()
+            self.is_connected = self._wait_connected(handshake, address)
 
         machines: dict[str, list[int]] = {}
-        own_machine = f"{messenger.contact.host} {os.environ.get('GROUP_RANK')}"
+        own_machine = f"{self.peers.messenger.contact.host} {os.environ.get('GROUP_RANK')}"
         for rank, machine in enumerate(handshake.wait_gathered(own_machine, str)):
             machines.setdefault(machine, []).append(rank)
         self.is_first_on_machine = machines[own_machine][0] == self.rank
@@ -68,7 +68,7 @@ class Cluster:
         self.nodes = list(machines.values())
         """The groups of ranks that all-reduce their gradients. A node's first rank leads it."""
         if self.is_one_machine:  # so that averaging can be tried on a single machine
-            self.nodes = [[rank] for rank in range(len(contacts))]
+            self.nodes = [[rank] for rank in range(self.peers.world_size)]
         self.leaders = [node[0] for node in self.nodes]
         self.node_group: Any = None
         """The process group of this rank's node, after `wait_node_group`."""
@@ -95,12 +95,19 @@ class Cluster:
         messenger.forgets_peers = False
         return messenger
 
-    def _wait_connected(self) -> bool:
+    def _wait_connected(self, handshake: Handshake, address: str) -> bool:
+        """Creates `peers` at the IP `address`, and returns whether all ranks reach each other."""
+        self._address = address
+        messenger = self._create_messenger()
+        contacts = handshake.wait_gathered(messenger.contact, Contact)
+        self.peers = Peers(messenger, contacts, "control", owns_messenger=True)
+        self._group = RankGroup.from_transport(ZmqTransport(self.peers))
+        is_connected = True
         try:
             self.peers.wait_exchange("connecting", b"", self._timeout_s)
         except PeerError:
-            return False
-        return True
+            is_connected = False
+        return all(handshake.wait_gathered(is_connected, bool))
 
     def wait_node_group(self, device: torch.device) -> None:
         """Creates `node_group` on the program's backend, unless that has been done. Collective."""

@@ -5,8 +5,8 @@ A check raises CheckError if it fails. It returns the reason if it does not appl
 
 from __future__ import annotations
 
+import contextlib
 import functools
-import importlib.util
 import math
 import os
 import threading
@@ -21,7 +21,6 @@ from torch import Tensor, nn
 
 from lasgd.common import devices
 from lasgd.common.errors import LasgdError
-from lasgd.core.agreement.timeouts import THREAD_TIMEOUT_S
 from lasgd.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
 from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.core.model.replica import Replica
@@ -42,8 +41,9 @@ CODEC_ELEMENTS = 1_000_003
 MAX_ENCODING_DIFFERENCE = 0.01
 """Devices may round differently when they encode, but only at a few elements."""
 DELAY_S = 0.05
+LONG_ROUND_S = 10.0
 FULL_SHARE = 0.97
-NO_GPU = "the device is a CPU"
+NO_GPU = "a rank has no GPU"
 
 
 class CheckError(LasgdError):
@@ -54,7 +54,7 @@ class Checks:
     """The checks of one rank. `on_progress` is called after each step."""
 
     def __init__(self, device: torch.device, is_shared: bool, on_progress: Callable[[], None]):
-        """`is_shared` says whether several ranks use the same GPU."""
+        """`is_shared` says whether several ranks may use the same GPU."""
         self._device = device
         self._is_shared = is_shared
         self._on_progress = on_progress
@@ -101,17 +101,20 @@ class Checks:
         for on_host in {self._device.type != "cpu", False}:
             weights = nn.Parameter(torch.zeros(PARAMETERS, device=self._device))
             model = nn.ParameterList([weights])
-            replica = Replica(model, RankCounters(1, 0), keeps_mean=True, averages_on_host=on_host)
+            options = {"averages_on_host": on_host, "sends_from_device": True}
+            replica = Replica(model, RankCounters(1, 0), keeps_mean=True, **options)
             replica.hand_over_all()
             self._busy(DELAY_S)
             weights.data.fill_(1.0)
             replica.renew_copies()
             fragment = replica.next_fragment()
             sent = replica.snapshot_of_copy(fragment)
-            _expect(sent.values.eq(1).all(), "a round has read the weights before they arrived")
             with replica.fences.side_stream():
+                has_arrived = bool(sent.values.eq(1).all())
                 self._busy(DELAY_S)
-            replica.correct(fragment, sent, AllReduceResult(sent.values + 2))
+                mean = sent.values + 2
+            _expect(has_arrived, "a round has read the weights before they arrived")
+            replica.correct(fragment, sent, AllReduceResult(mean))
             replica.merge()
             _expect(weights.eq(3).all(), "the correction of a round has not reached the weights")
 
@@ -123,7 +126,7 @@ class Checks:
 
     def averages_on(self, place: str) -> str | None:
         """Trains with the averages in one place."""
-        if self._device.type == "cpu":
+        if any(_gathered(self._device.type == "cpu")):
             return NO_GPU
         if place == "device" and not all(_gathered(self._may_use_device)):
             return "a device cannot compute means"
@@ -142,16 +145,20 @@ class Checks:
         _expect(training.scaler.get_scale() < scale, "this rank has not skipped an overflow")
 
     def compiled(self) -> None:
-        """Trains a compiled model. Without Triton, it is traced, but no kernels are generated."""
-        has_kernels = self._device.type != "cpu" and importlib.util.find_spec("triton")
+        """Trains a compiled model. On a CPU or if Inductor cannot work here, it is only traced."""
+        backend = "aot_eager"
+        if self._device.type != "cpu":
+            with contextlib.suppress(Exception):  # it needs Triton, a C compiler and a recent GPU
+                torch.compile(torch.sin)(torch.ones(2, device=self._device))
+                backend = "inductor"
+            self._on_progress()
         training = self._create()
-        backend = "inductor" if has_kernels else "aot_eager"
         training.model = torch.compile(training.model, backend=backend)
         self._train(training)
 
     def nearly_full(self) -> str | None:
         """Begins to train while other tensors take nearly all memory."""
-        if self._device.type == "cpu":
+        if any(_gathered(self._device.type == "cpu")):
             return NO_GPU
         training = self._create()
         memory = devices.read_memory(self._device)
@@ -167,28 +174,28 @@ class Checks:
         """Changes from averaging to exact DDP, which must make the replicas equal."""
         training = self._create()
         self._train(training)
-        with training.model.join():
+        with training.model.join():  # whose end would broadcast the weights, and so hide a fault
             for _ in range(BLOCK_STEPS):
                 training.step()
-        weights = nn.utils.parameters_to_vector(training.network.parameters())
+            weights = nn.utils.parameters_to_vector(training.network.parameters())
         _expect(weights.isfinite().all(), "the weights are not finite after the fallback")
         _expect(len(set(_gathered(_checksum(weights)))) == 1, "the replicas differ afterwards")
 
     def begin_long_round(self) -> Training:
         """Returns a training whose communicator has just begun to compute for several seconds."""
         training = self._create()
-        training.step()
         has_begun = threading.Event()
 
-        def compute(*_: Any) -> None:
-            end_s = time.perf_counter() + 2 * THREAD_TIMEOUT_S
+        def compute() -> None:
+            end_s = time.perf_counter() + LONG_ROUND_S
             has_begun.set()
             while time.perf_counter() < end_s:
                 torch.ones(PARAMETERS).sum()
 
-        context = _engine().context
-        context.interval_callbacks.append(compute)
-        if context.is_member:
+        # The engine exists after the backward pass, and begins its rounds after this hook.
+        training.optimizer.register_step_pre_hook(lambda *_: _engine().on_round(compute))
+        training.step()
+        if _engine().context.is_member:
             has_begun.wait()  # the supervisor detects a hang
         return training
 
@@ -208,12 +215,12 @@ class Checks:
         means: dict[int, int] = {}
         reasons = set()
 
-        def record_round(*_: Any) -> None:
+        def record_round() -> None:
             means[context.run_state.round] = _checksum(replica.latest_mean.values)
             if not replica.is_healthy:
                 reasons.add(replica.recovery.reason.description)
 
-        context.interval_callbacks.append(record_round)
+        _engine().on_round(record_round)
         steps = 0
         while steps < MIN_STEPS or any(_gathered(context.is_member and len(means) < MIN_ROUNDS)):
             earlier_rounds = len(means)

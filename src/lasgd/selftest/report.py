@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from enum import IntEnum
+from pathlib import Path
 
 import msgspec
+import torch
 
 from lasgd.common.errors import escape_controls, format_bytes, format_ranks
 from lasgd.ddp.notices import format_duration
@@ -15,10 +18,10 @@ RESULTS_FILE = "results.json"
 HEARTBEAT_FILE = "heartbeat"
 EXIT_CHECK = "an exit within a round"
 
-_FOLDER = re.compile(r"""(?<![\w.:/])(?:[A-Za-z]:)?[/\\](?:[^/\\"'\n:]+[/\\])+""")
-_PACKAGE = re.compile(r".*[/\\]((?:lasgd|torch)[/\\].*)")
+_QUOTED_FOLDER = re.compile(r"""(?<=["'])(?:[A-Za-z]:)?[/\\][^"'\n]*[/\\]""")
+_FOLDER = re.compile(r"(?<![\w.])(?:[A-Za-z]:)?[/\\][^\s:]*[/\\]")
 _IPV4 = re.compile(r"\b\d{1,3}(\.\d{1,3}){3}\b")
-_IPV6 = re.compile(r"(?<![\w:])([\da-f]{0,4}:){2,7}[\da-f]{1,4}\b")
+_IPV6 = re.compile(r"\b([\da-f]{1,4}:){7}[\da-f]{1,4}|\b[\da-f:]*[\da-f]::[\da-f:]*\b")
 
 
 class Measurement(msgspec.Struct):
@@ -46,6 +49,14 @@ class Forecast(msgspec.Struct):
     notes: list[str]
 
 
+class Blame(IntEnum):
+    """Whether a rank's problem is its own, or follows from that of another rank."""
+
+    CONSEQUENCE = 0
+    UNCLEAR = 1
+    CAUSE = 2
+
+
 class RankResults(msgspec.Struct):
     """How far one rank has come."""
 
@@ -57,8 +68,7 @@ class RankResults(msgspec.Struct):
     forecast: Forecast | None = None
     problem: str = ""
     is_bad_input: bool = False
-    is_consequence: bool = False
-    """Whether the rank has failed only after another one."""
+    blame: Blame = Blame.CAUSE
     output: str = ""
     """The end of the rank's output after a failure, which has the stacks."""
 
@@ -80,9 +90,9 @@ def describe_result(ranks: Sequence[RankResults]) -> str:
         )
 
     failures: dict[str, list[int]] = {}
-    has_cause = any(each.problem and not each.is_consequence for each in ranks)
+    blame = max((each.blame for each in ranks if each.problem), default=None)
     for rank, each in enumerate(ranks):
-        if each.problem and not (each.is_consequence and has_cause):
+        if each.problem and each.blame == blame:
             what = f"({each.current}): {each.problem.rstrip('.')}."
             failures.setdefault(what, []).append(rank)
     lines = [f"FAILED on {format_ranks(where)} {what}" for what, where in failures.items()]
@@ -114,7 +124,7 @@ def _describe_forecast(forecast: Forecast) -> list[str]:
 
 
 def describe_report(ranks: Sequence[RankResults]) -> str:
-    """Returns the whole report. It must be passed through `redact`."""
+    """Returns the whole report."""
     machines: dict[str, list[int]] = {}
     for rank, each in enumerate(ranks):
         versions = [f"{name} {version}" for name, version in each.versions.items()]
@@ -134,17 +144,18 @@ def describe_report(ranks: Sequence[RankResults]) -> str:
 def redact(text: str, names: Iterable[str]) -> str:
     """Removes folders, addresses, invitations and the `names` of users, hosts and secrets.
 
-    >>> redact('File "/home/ann/lib/torch/nn/x.py" on gpu7 (10.0.0.7, fe80::7)', ["gpu7"])
-    'File "torch/nn/x.py" on REDACTED (REDACTED, REDACTED)'
+    >>> redact('File "/home/ann/x.py" on GPU7 (10.0.0.7, fe80::7)', ["gpu7.example.org"])
+    'File "x.py" on REDACTED (REDACTED, REDACTED)'
     """
-
-    def shorten(folder: re.Match[str]) -> str:
-        package = _PACKAGE.fullmatch(folder[0])
-        return package[1] if package else ""
-
-    text = _FOLDER.sub(shorten, escape_controls(text))
+    text = escape_controls(text)
+    # The paths within these two packages are public, and say where a rank has been.
+    for package in (Path(__file__).parents[1], Path(torch.__file__).parent):
+        text = text.replace(str(package), package.name)
+    text = _FOLDER.sub("", _QUOTED_FOLDER.sub("", text))
     for pattern in (INVITATION, _IPV4, _IPV6):
         text = pattern.sub("REDACTED", text)
-    for name in sorted(filter(None, names), key=len, reverse=True):
-        text = re.sub(rf"(?<![^\W_]){re.escape(name)}(?![^\W_])", "REDACTED", text)
+    words = {word for name in names for word in (name, name.partition(".")[0])}
+    for word in sorted(words - {"", "lasgd"}, key=len, reverse=True):
+        if not word.isdigit():  # the first part of an address
+            text = re.sub(rf"(?i)(?<![^\W_]){re.escape(word)}(?![^\W_])", "REDACTED", text)
     return text

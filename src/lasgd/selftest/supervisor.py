@@ -22,6 +22,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.common.interrupts import signal_handler
 from lasgd.common.protocol import PROTOCOL_VERSION
@@ -51,6 +52,10 @@ SLURM_VARIABLES = {
     "LOCAL_RANK": "SLURM_LOCALID",
 }
 
+CPU_PARAMETERS = 1_000_000
+GPU_PARAMETERS = 100_000_000
+
+STOPPED = "it was stopped, because another rank has failed"
 ONE_RANK = (
     "the self-test needs at least two ranks. Start it like a DDP program, as in `lasgd run "
     "--machines 2 -- lasgd selftest` or `torchrun --nnodes 2 ... -m lasgd selftest`"
@@ -61,23 +66,25 @@ class Introduction(msgspec.Struct):
     """What each supervisor tells the others before it starts its worker."""
 
     versions: dict[str, str]
-    arguments: list[str]
+    options: tuple[int, float]
+    gpu: str
+    """The identifier of the rank's GPU, or "" without one."""
     names: list[str]
-    """The names of the user and the machine, which another rank's error may quote."""
+    """The names of the machine and the user, which another rank's error may quote."""
 
 
 class Supervisor:
     """Runs the self-test of one rank."""
 
-    def __init__(self, arguments: list[str], timeout_s: float):
-        """`arguments` are passed to the worker, which hangs if it is silent for `timeout_s`."""
+    def __init__(self, parameters: int, step_s: float, timeout_s: float):
+        """0 `parameters` mean the default. A worker hangs if it is silent for `timeout_s`."""
         for name, slurm_name in SLURM_VARIABLES.items():
             if slurm_name in os.environ:
                 os.environ.setdefault(name, os.environ[slurm_name])
         self._rank = int(os.environ.get("RANK", 0))
         self._world_size = int(os.environ.get("WORLD_SIZE", 1))
         self._is_speaker = os.environ.get("LOCAL_RANK", "0") == "0"
-        self._arguments = arguments
+        self._options = parameters, step_s
         self._timeout_s = timeout_s
         self._versions = {
             "lasgd": f"{__version__} (protocol {PROTOCOL_VERSION})",
@@ -85,7 +92,7 @@ class Supervisor:
             "Python": platform.python_version(),
             "on": platform.platform(),
         }
-        self._names = [socket.getfqdn(), socket.gethostname(), os.environ.get("MASTER_ADDR", "")]
+        self._names = [socket.gethostname(), socket.getfqdn(), os.environ.get("MASTER_ADDR", "")]
         with contextlib.suppress(OSError, KeyError):  # a container's user may have no name
             self._names.append(getpass.getuser())
         self._results = RankResults()
@@ -95,10 +102,13 @@ class Supervisor:
 
     def run(self, out: Path) -> int:
         """Runs all checks, writes the report to `out`, and returns the exit code."""
+        # Connecting cannot be interrupted, so Ctrl-C kills this process meanwhile.
+        waiting = RankResults(self._versions, problem="it has not connected to the other ranks")
+        self._write(out, [waiting])
         try:
-            self._wait_introduced()
+            arguments = _choose_arguments(self._wait_introduced())
             with signal_handler(self._interrupt, [signal.SIGINT, signal.SIGTERM]):
-                self._wait_worker()
+                self._wait_worker(arguments)
         except (LasgdError, dist.DistError, OSError) as error:
             self._results.problem = str(error)
             self._results.is_bad_input = isinstance(error, ConfigurationError)
@@ -106,13 +116,14 @@ class Supervisor:
         # A launcher that has seen another rank fail must not end this one before it has reported.
         with signal_handler(lambda *_: None, [signal.SIGTERM]):
             self._results.versions = self._versions
+            self._results.problem = self._redact(self._results.problem)
             self._results.output = self._redact(self._results.output)
             silent = RankResults(current="its report", problem="it has not answered")
             rows = self._wait_gathered("results", self._results, self._answer_s)
             ranks = [each or silent for each in rows]
+            self._write(out, ranks)
             if self._is_speaker:
-                print_line(f"\n{self._redact(report.describe_result(ranks))}")
-                out.write_text(self._redact(report.describe_report(ranks)), encoding="utf-8")
+                print_line(f"\n{report.describe_result(ranks)}")
                 print_line(f"The report is in {out}. It has no secret, user name or address.")
             self._wait_gathered("written", True, GRACE_S)  # the store may end with rank 0
         if any(each.is_bad_input for each in ranks):
@@ -126,6 +137,10 @@ class Supervisor:
         # After a success here, another rank may still hang at its exit.
         return ANSWER_S if self._results.problem else ANSWER_S + self._timeout_s
 
+    def _write(self, out: Path, ranks: list[RankResults]) -> None:
+        if self._is_speaker:
+            out.write_text(report.describe_report(ranks), encoding="utf-8")
+
     def _interrupt(self, *_: Any) -> None:
         self._is_interrupted = True
 
@@ -134,12 +149,13 @@ class Supervisor:
 
     # The other ranks
 
-    def _wait_introduced(self) -> None:
+    def _wait_introduced(self) -> list[Introduction]:
         """Connects to the store. Raises ConfigurationError if the ranks are not alike."""
         if self._world_size < 2:
             raise ConfigurationError(ONE_RANK)
         self._store = _wait_store(timedelta(seconds=self._timeout_s))
-        own = Introduction(self._versions, self._arguments, self._names)
+        own = Introduction(self._versions, self._options, devices.local_gpu_id(), self._names)
+        ranks = []
         for rank, other in enumerate(self._wait_gathered("introduction", own, self._timeout_s)):
             if other is None:
                 raise LasgdError(
@@ -150,8 +166,13 @@ class Supervisor:
                 raise ConfigurationError(
                     "the machines have different versions of lasgd. Install the same on all of them"
                 )
-            if other.arguments != self._arguments:
+            if other.options != self._options:
                 raise ConfigurationError("the ranks have different options. Give all the same")
+            ranks.append(other)
+        # Slurm does not set this variable.
+        local_ranks = sum(other.names[0] == own.names[0] for other in ranks)
+        os.environ.setdefault("LOCAL_WORLD_SIZE", str(local_ranks))
+        return ranks
 
     def _wait_gathered(self, name: str, value: T, timeout_s: float) -> list[T | None]:
         """Returns the `value` of each rank, or None for a rank that has not sent it in time."""
@@ -171,13 +192,13 @@ class Supervisor:
 
     # The worker
 
-    def _wait_worker(self) -> None:
+    def _wait_worker(self, arguments: list[str]) -> None:
         with tempfile.TemporaryDirectory(prefix="lasgd-", ignore_cleanup_errors=True) as name:
             folder = Path(name)
             (folder / report.HEARTBEAT_FILE).touch()
             # The store exists already, also if rank 0 would otherwise create it.
             variables = {"TORCHELASTIC_USE_AGENT_STORE": "True", "LASGD_RUN": ""}
-            argv = [sys.executable, *WORKER, name, *self._arguments]
+            argv = [sys.executable, *WORKER, name, *arguments]
             worker = ChildProcess(argv, folder / "output", env=os.environ | variables)
             try:
                 problem = self._wait_ended(worker, folder)
@@ -187,6 +208,8 @@ class Supervisor:
             self._read_results(folder)
             output = (folder / "output").read_text(encoding="utf-8", errors="replace")
 
+        if problem == STOPPED and not self._results.problem:
+            self._results.blame = report.Blame.CONSEQUENCE
         if problem:
             self._results.problem = self._results.problem or problem
             self._results.output = output[-MAX_OUTPUT_CHARACTERS:]
@@ -209,8 +232,7 @@ class Supervisor:
             if code is not None or silent_s > self._timeout_s:
                 break
             if time.perf_counter() > stop_s:
-                self._results.is_consequence = True
-                return "it was stopped, because another rank has failed"
+                return STOPPED
             if self._count_failures(0):
                 stop_s = min(stop_s, time.perf_counter() + GRACE_S)
 
@@ -228,9 +250,7 @@ class Supervisor:
     def _read_results(self, folder: Path) -> None:
         with contextlib.suppress(OSError):  # the worker is still starting
             content = (folder / report.RESULTS_FILE).read_bytes()
-            saved = msgspec.json.decode(content, type=RankResults)
-            saved.is_consequence |= self._results.is_consequence
-            self._results = saved
+            self._results = msgspec.json.decode(content, type=RankResults)
         self._print_checks()
 
     def _print_checks(self) -> None:
@@ -238,6 +258,17 @@ class Supervisor:
         for check in checks[self._printed :] if self._is_speaker else []:
             print_line(report.describe_check(*check))
         self._printed = len(checks)
+
+
+def _choose_arguments(ranks: list[Introduction]) -> list[str]:
+    """Returns the backend, the parameters and the step time, which are equal for all workers."""
+    gpus = [each.gpu for each in ranks]
+    backend = "gloo"
+    if all(gpus) and len(set(gpus)) == len(gpus):  # NCCL refuses two ranks on one GPU
+        backend = devices.distributed_backend(torch.device(devices.accelerator_type() or "cpu"))
+    parameters, step_s = ranks[0].options
+    default = GPU_PARAMETERS if all(gpus) else CPU_PARAMETERS
+    return [backend, str(parameters or default), str(step_s)]
 
 
 def _wait_store(timeout: timedelta) -> Any:

@@ -1,6 +1,6 @@
 """Runs the checks and the forecast of one rank, and leaves its results in a folder.
 
-    python -m lasgd.selftest.worker FOLDER PARAMETERS STEP_S
+    python -m lasgd.selftest.worker FOLDER BACKEND PARAMETERS STEP_S
 
 The stacks of all threads go to the standard error stream after a crash, an exception or SIGTERM.
 """
@@ -21,12 +21,9 @@ from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.selftest.checks import Checks
 from lasgd.selftest.forecast import check_size, wait_forecast
-from lasgd.selftest.report import EXIT_CHECK, HEARTBEAT_FILE, RESULTS_FILE, RankResults
+from lasgd.selftest.report import EXIT_CHECK, HEARTBEAT_FILE, RESULTS_FILE, Blame, RankResults
 from lasgd.system import files, signals
 from lasgd.system.process_trees import die_with_parent
-
-CPU_PARAMETERS = 1_000_000
-GPU_PARAMETERS = 100_000_000
 
 
 class Worker:
@@ -37,22 +34,19 @@ class Worker:
         self._folder = folder
         self._on_progress = (folder / HEARTBEAT_FILE).touch
 
-    def run(self, parameters: int, step_s: float) -> None:
+    def run(self, backend: str, parameters: int, step_s: float) -> None:
         """Returns while a round is computing, so that the exit is the last check."""
         variables = os.environ.copy()
         device = devices.select_device()
         if not devices.has_streams(device):  # DDP does not support MPS
             device = devices.CPU
         self.results.device = devices.describe(device)
-        parameters = parameters or (CPU_PARAMETERS if device.type == "cpu" else GPU_PARAMETERS)
         self.begin("the model's size")
         check_size(device, parameters)
 
         self.begin("the process group")
-        # NCCL refuses two ranks on one GPU.
-        is_shared = int(os.environ.get("LOCAL_WORLD_SIZE", 1)) > devices.count_accelerators()
-        dist.init_process_group("gloo" if is_shared else devices.distributed_backend(device))
-        checks = Checks(device, is_shared, self._on_progress)
+        dist.init_process_group(backend)
+        checks = Checks(device, backend == "gloo", self._on_progress)
         for name, check in checks.by_name.items():
             self.begin(name)
             self.results.finished[name] = check() or ""
@@ -75,20 +69,23 @@ class Worker:
         self._on_progress()
 
 
-def main(folder: str, parameters: str, step_s: str) -> None:
+def main(folder: str, backend: str, parameters: str, step_s: str) -> None:
     """Runs one rank. After a failure it exits at once, because other ranks may never answer."""
     die_with_parent(os.getppid())
     faulthandler.enable()
     signals.dump_stacks_on_sigterm()
     worker = Worker(Path(folder))
     try:
-        worker.run(int(parameters), float(step_s))
+        worker.run(backend, int(parameters), float(step_s))
     except Exception as error:
         worker.results.problem, _, _ = str(error).partition("\n")
         if not isinstance(error, LasgdError):
             worker.results.problem = f"{type(error).__name__}: {worker.results.problem}"
         worker.results.is_bad_input = isinstance(error, ConfigurationError)
-        worker.results.is_consequence = isinstance(error, PeerError | dist.DistError)
+        if isinstance(error, PeerError | dist.DistError):
+            worker.results.blame = Blame.CONSEQUENCE
+        elif not isinstance(error, LasgdError):  # Gloo reports a lost rank with a RuntimeError
+            worker.results.blame = Blame.UNCLEAR
         if devices.is_out_of_memory(error):
             worker.results.problem = "the GPU has run out of memory. Free it, or lower --parameters"
         worker.begin(worker.results.current)

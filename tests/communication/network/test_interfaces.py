@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from lasgd.common.errors import PeerError
-from lasgd.communication.network.interfaces import configured_interface, local_address
+from lasgd.communication.network.interfaces import configured_interface, local_address, nccl_address
 
 
 def loopback() -> str:
@@ -44,3 +44,25 @@ def test_of_several_interfaces_the_first_is_taken(monkeypatch):
     assert configured_interface() == "eth1"
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "")
     assert configured_interface() is None
+
+
+@pytest.mark.parametrize(
+    ("variable", "expected"),
+    [
+        ("", "10.0.0.1"),
+        ("ib", "10.1.0.1"),
+        ("=ib1", "10.2.0.1"),
+        ("ib,eth", "10.0.0.1"),
+        ("^docker,lo", "10.0.0.1"),
+        ("^=eth0,docker0", "10.1.0.1"),
+        ("lo", "10.0.0.1"),
+        ("=ib", "10.0.0.1"),
+    ],
+)
+def test_the_interfaces_of_nccl_are_preferred_to_the_route(monkeypatch, variable, expected):
+    addresses = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "10.0.0.1"}
+    addresses |= {"ib0": "10.1.0.1", "ib1": "10.2.0.1"}
+    table = {name: [address] for name, address in addresses.items()}
+    monkeypatch.setattr("lasgd.communication.network.interfaces.interfaces", lambda: table)
+    monkeypatch.setenv("NCCL_SOCKET_IFNAME", variable)
+    assert nccl_address("10.0.0.1") == expected

@@ -6,6 +6,7 @@ One thread plays both roles. The simulated device reports every access that no e
 from __future__ import annotations
 
 import gc
+import itertools
 import math
 import random
 import sys
@@ -28,6 +29,7 @@ from lasgd.core.status.header import HEADER_COLUMNS, RankStatusField
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.tensors import stream_fences
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.core.tensors.host_fallback import HostFallback
 from lasgd.runtime.engine.averager import CompressingAverager
 from simulated_devices import on_devices
 
@@ -129,6 +131,12 @@ def lazy_device(monkeypatch):
         monkeypatch.setattr(torch.Tensor, "to", lambda *a, non_blocking=False, **k: to(*a, **k))
 
 
+@pytest.fixture(autouse=True)
+def one_schedule_of_copies(monkeypatch):
+    """Offloaded averages are copied less often, which would change the weights."""
+    monkeypatch.setattr(Replica, "_copies_once", False)
+
+
 def train(rank: Rank) -> torch.Tensor:
     """Returns the final weights."""
     for _ in range(18):
@@ -141,7 +149,7 @@ def assert_same(results: torch.Tensor, expected: torch.Tensor) -> None:
     torch.testing.assert_close(results, expected, rtol=0, atol=0, equal_nan=True)
 
 
-@on_devices("cuda", "mps")
+@on_devices("cuda", "mps", is_simulated=True)  # a real GPU may round its own share differently
 @pytest.mark.parametrize(
     ("wire", "dtype"),
     [("fp32", torch.float32), ("int8", torch.bfloat16), ("sparse", torch.float32)],
@@ -153,7 +161,59 @@ def test_weights_are_those_of_a_cpu_wherever_the_averages_are(device, wire, dtyp
         assert_same(train(Rank(device, wire, dtype=dtype)), expected)
 
 
-@on_devices("cuda")
+@on_devices("cuda", is_simulated=True)
+@pytest.mark.parametrize(
+    ("wire", "dtype"),
+    [("fp32", torch.float32), ("int8", torch.bfloat16), ("sparse", torch.float32)],
+)
+def test_moving_the_averages_between_any_two_rounds_changes_no_weight(device, wire, dtype):
+    rank = Rank(device, wire, on_host=True, dtype=dtype)
+    for _ in range(18):
+        rank.round()
+        with rank.replica.fences.side_stream():
+            rank.replica.store.move(to_host=not rank.replica.fences.is_on_host)
+            rank.averager.follow_replica()
+    assert_same(rank.finish(), train(Rank(CPU, wire, dtype=dtype)))
+
+
+@on_devices("cuda", is_simulated=True)
+@pytest.mark.parametrize("wire", ["fp32", "int8", "sparse"])
+def test_a_round_has_the_same_result_whichever_allocation_fails_first(device, monkeypatch, wire):
+    allocate = simulated_device.memory.allocate
+    remaining = math.inf
+
+    def allocate_or_fail(tensor: torch.Tensor, site: str) -> torch.Tensor:
+        nonlocal remaining
+        remaining -= 1
+        if remaining < 0:
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return allocate(tensor, site)
+
+    def train_for_a_round(where: torch.device, allocations: float) -> torch.Tensor:
+        nonlocal remaining
+        rank = Rank(where, wire)
+        rank.replica.fences.set_fallback(HostFallback())
+        for _ in range(3):
+            rank.round()
+        rank.step()
+        rank.maybe_step = lambda: None
+        remaining = allocations
+        rank.round()
+        has_failed.append(remaining < 0)
+        remaining = math.inf
+        return rank.finish()
+
+    monkeypatch.setattr(simulated_device.memory, "allocate", allocate_or_fail)
+    has_failed = []
+    expected = train_for_a_round(CPU, math.inf)
+    for allocations in itertools.count():
+        assert_same(train_for_a_round(device, allocations), expected)
+        if not has_failed[-1]:
+            break
+    assert sum(has_failed) >= 5
+
+
+@on_devices("cuda", is_simulated=True)
 @pytest.mark.parametrize(
     ("caller", "fence", "on_host"),
     [
@@ -223,7 +283,7 @@ def test_the_rows_of_several_ranks_are_summed_as_on_a_cpu(device, name):
     torch.testing.assert_close(totals[1].cpu(), totals[0])
 
 
-@on_devices("cuda")
+@on_devices("cuda", is_simulated=True)
 def test_a_device_that_flushes_denormal_numbers_is_not_used_for_averaging(device):
     assert devices.can_average_on(device)
     simulated_device.settings.rounding = "flushing"

@@ -163,3 +163,19 @@ def test_a_program_that_bypasses_its_wrapper_is_told_so(pair):
     code += "optimizer = torch.optim.SGD(module.parameters())\n"
     code += "for _ in range(5): module(torch.ones(2)).sum().backward(); optimizer.step()"
     assert_ended(pair(code), 0, "training without LASGD, because the optimizer steps without")
+
+
+@pytest.mark.slow
+@pytest.mark.smoke
+def test_a_compiled_wrapper_and_a_tensor_of_several_messages_work_with_the_backend(pair):
+    code = """
+dist.init_process_group("gloo")
+values = torch.arange(3e6).view(1000, -1).T * (1 + dist.get_rank())
+dist.all_reduce(values)
+assert torch.equal(values, 3 * torch.arange(3e6).view(1000, -1).T)
+module = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
+model = torch.compile(torch.nn.parallel.DistributedDataParallel(module), backend="aot_eager")
+for _ in range(3):
+    model(torch.randn(4, 2)).sum().backward()
+"""
+    assert_ended(pair(TORCH + code), 0)

@@ -51,37 +51,50 @@ def attach(device):
         averaging.close("test over")
 
 
-@on_devices("cuda")
+@on_devices("cuda", is_simulated=True)
 @pytest.mark.smoke
-@pytest.mark.parametrize(("copies", "is_offloaded"), [(200, False), (50, True)])
-def test_attach_takes_only_a_small_part_of_a_gpu(attach, copies, is_offloaded):
+@pytest.mark.parametrize(("copies", "is_offloaded"), [(5, False), (3, True)])
+def test_attach_uses_a_gpu_only_if_a_margin_remains(attach, copies, is_offloaded):
     runtime, step_until = attach(copies)
-    step_until(lambda: runtime.run_state.round > 8)
+    assert runtime.replica.fences.is_offloaded
+    step_until(lambda: runtime.counters.local_steps > 2)
+    end = runtime.run_state.round + 8
+    step_until(lambda: runtime.run_state.round > end)
     assert runtime.replica.fences.is_offloaded == is_offloaded
 
 
-@on_devices("cuda", "mps")
+@on_devices("cuda", "mps", is_simulated=True)
 @pytest.mark.smoke
-def test_half_a_copy_of_the_parameters_is_enough(attach):
-    runtime, step_until = attach(copies=0.5)
+def test_a_quarter_of_a_copy_of_the_parameters_is_enough(attach):
+    runtime, step_until = attach(copies=0.25)
     step_until(lambda: runtime.run_state.round > 12 and runtime.counters.local_steps > 12)
     assert runtime.replica.fences.is_offloaded
 
 
-@on_devices("cuda")
-def test_running_out_of_memory_in_a_round_is_an_error_that_says_what_to_do(attach):
-    _, step_until = attach(copies=2.7, averages_on="device")
-    with pytest.raises(lasgd.ConfigurationError, match=r"out of memory .* LASGD_AVERAGES_ON=host"):
+@on_devices("cuda", is_simulated=True)
+def test_averages_that_do_not_fit_stay_on_the_host_even_if_the_device_is_asked_for(attach):
+    runtime, step_until = attach(copies=1.5, averages_on="device")
+    step_until(lambda: runtime.counters.local_steps > 2)
+    end = runtime.run_state.round + 8
+    step_until(lambda: runtime.run_state.round > end)
+    assert runtime.replica.fences.is_offloaded
+
+
+@on_devices("cuda", is_simulated=True)
+def test_a_captured_step_is_refused(attach, monkeypatch):
+    _, step_until = attach(copies=50)
+    monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+    with pytest.raises(lasgd.ConfigurationError, match="captured in a CUDA graph"):
         step_until(lambda: False)
 
 
-@on_devices("mps")
+@on_devices("mps", is_simulated=True)
 def test_averages_cannot_be_on_mps(attach):
     with pytest.raises(lasgd.ConfigurationError, match="not possible on mps"):
         attach(copies=50, averages_on="device")
 
 
-@on_devices("cuda", "mps")
+@on_devices("cuda", "mps", is_simulated=True)
 def test_running_out_of_memory_in_attach_is_an_error_that_says_what_to_do(attach):
     with pytest.raises(lasgd.ConfigurationError, match=r"out of memory while lasgd attached"):
         attach(copies=0.001)

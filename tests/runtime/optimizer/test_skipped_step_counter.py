@@ -11,7 +11,7 @@ from lasgd.runtime.optimizer.step_hooks import SkippedStepCounter
 from simulated_devices import on_devices
 
 
-@on_devices("cuda", "xpu")
+@on_devices("cuda", "xpu", is_simulated=True)
 def test_a_skipped_step_is_counted_once_its_flag_has_arrived(device):
     simulated_device.settings.latency_s = math.inf
     counter = SkippedStepCounter()

@@ -27,13 +27,16 @@ groups: list[SimulatedNccl] = []
 class SimulatedNccl(dist.ProcessGroup):
     def __init__(self, store: dist.Store, rank: int, size: int, timeout: timedelta):
         super().__init__(rank, size)
-        self.timeout = timeout
+        self.timeout_s = timeout.total_seconds()
         self.collectives = 0
         self._gloo = dist.ProcessGroupGloo(store, rank, size, timeout)
         groups.append(self)
 
     def getBackendName(self) -> str:
         return BACKEND
+
+    def getGroupName(self) -> str:
+        return f"{BACKEND}-{groups.index(self)}"
 
     def _get_sequence_number_for_group(self) -> int:
         return self.collectives

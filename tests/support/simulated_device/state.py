@@ -15,8 +15,12 @@ def device_of(kind: str) -> torch.device:
 
 
 def current_device() -> torch.device:
-    """Returns the simulated device if this process has one, and otherwise the CPU."""
-    return torch.device("cpu") if settings.kind is None else settings.device
+    """Returns the simulated device if this process has one, and otherwise `real_device`."""
+    return real_device if settings.kind is None else settings.device
+
+
+real_device = torch.device("cpu")
+"""A GPU while a test runs on it."""
 
 
 @dataclass(slots=True)

@@ -320,5 +320,8 @@ class LoneGroup(dist.ProcessGroup):
 
     broadcast = allreduce
 
+    def getGroupName(self) -> str:  # which torch.compile reads
+        return "lone"
+
     def _get_sequence_number_for_group(self) -> int:
         return 0

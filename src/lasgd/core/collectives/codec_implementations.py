@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from lasgd.common import devices
 
@@ -259,9 +260,13 @@ def _sparse_tables(entry_bits: int, device: torch.device) -> _SparseTables:
     """Returns the tables that all threads and streams share. The tables are never freed."""
     key = (entry_bits, device)
     if key not in _tables:
+        tables = _create_tables(entry_bits, device)
+        # They are on the CPU if the GPU has run out of memory (host_fallback.py).
+        if any(isinstance(each, Tensor) and each.device != device for each in tree_leaves(tables)):
+            return tables
         # Two threads can create them at once. `functools.cache` would keep the later result, and
         # free the earlier one while the kernels of another stream may still read it.
-        _tables.setdefault(key, _create_tables(entry_bits, device))
+        _tables.setdefault(key, tables)
     return _tables[key]
 
 

@@ -49,7 +49,6 @@ from torch import Tensor
 
 from lasgd.common.errors import PeerError
 from lasgd.core.collectives.codec_implementations import (
-    CPU_TILE_SIZE,
     SparseCodec,
     ceil_div,
     tile_size,
@@ -65,7 +64,7 @@ MIN_OMITTED_ELEMENTS = 2**15
 """The size of a chunk from which a CPU skips decoding the owner's row of zeros. Decoding that row
 would take longer than the extra call of the codec."""
 MIN_TILES = 4
-"""A GPU decodes a large rescaled update in at least this many parts, to save memory."""
+"""A GPU decodes a rescaled update in at least this many parts, to save memory."""
 
 
 def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
@@ -95,7 +94,9 @@ def add_update(
         return
     # Other threads read the mean, so it cannot be rescaled in place. Tiles limit the memory of the
     # decoded update.
-    elements = max(CPU_TILE_SIZE, min(tile_size(target), target.numel() // MIN_TILES))
+    elements = tile_size(target)
+    if not target.is_cpu:
+        elements = min(elements, ceil_div(target.numel(), MIN_TILES))
     tile_blocks = ceil_div(elements, codec.block)
     memory = torch.empty_like(target[: tile_blocks * codec.block])
     for index, tile in enumerate(target.split(tile_blocks * codec.block)):

@@ -129,6 +129,7 @@ class CopySchedule:
         self._idle_steps = 0  # since the latest snapshot
         self._steps_per_round = 1
         self._recent_steps = deque([1], maxlen=REPEAT_ROUNDS)  # per round
+        self._recent_rounds = deque([1], maxlen=REPEAT_ROUNDS)  # per step that has had any
         self._timetable = (0.0, 0.0)  # when the next round is due, and the seconds between rounds
 
     # Communicator thread
@@ -162,17 +163,18 @@ class CopySchedule:
             self._step = counters.local_steps
         return self._due
 
-    @property
-    def is_round_near(self) -> bool:
-        """Whether a fragment that is copied only once should be copied at the latest step boundary.
+    def fragments_imminent(self, counters: RankCounters) -> int:
+        """Like `fragments_due`, but for copies that are made only once, and so as late as possible.
 
-        The next round is expected no sooner than after the shortest recent one, less a margin.
+        It expects rounds as short as the shortest recent one, less a margin. Call it after
+        `fragments_due`, which counts the step.
         """
-        if self._rounds < self._cautious_until:
-            return True
-        # Up to two intervals of `_advance` may pass: one until it is due, and one as the margin.
+        is_cautious = self._rounds < self._cautious_until
         shortest = min(self._recent_steps)
-        return self._idle_steps + 1 >= shortest - math.ceil(2 * shortest / COPIES_PER_ROUND)
+        first_step = math.floor(shortest * (1 - 1 / COPIES_PER_ROUND))
+        if self._idle_steps + 1 < first_step and not is_cautious:
+            return 0
+        return min(max(self._recent_rounds) + is_cautious, self._max_rounds_in_next_step(counters))
 
     def _max_rounds_in_next_step(self, counters: RankCounters) -> int:
         due_s, interval_s = self._timetable
@@ -194,6 +196,7 @@ class CopySchedule:
         if new_rounds:
             self._steps_per_round = self._idle_steps + 1
             self._recent_steps.append(self._steps_per_round)
+            self._recent_rounds.append(new_rounds)
             self._idle_steps = 0
             return upcoming
 

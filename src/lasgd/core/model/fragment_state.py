@@ -88,6 +88,10 @@ class FragmentState:
         """True if a snapshot can be taken without reading the model."""
         return self.copied_step is not None or self.state is ResidualState.REPLACEMENT
 
+    def has_copy(self, since_step: int) -> bool:
+        """Returns whether there is a valid copy of x that has at least `since_step` local steps."""
+        return self.copied_step is not None and self.copied_step >= since_step
+
     def move(self, event: str) -> None:
         """Makes the state transition for `event`.
 

@@ -419,18 +419,17 @@ class Replica:
         if not store.lock.acquire(blocking=False):
             return
         try:
-            step = self.counters.local_steps
-            count = self.copy_schedule.fragments_due(self.counters)
+            schedule = self.copy_schedule
+            count = schedule.fragments_due(self.counters)
+            current_since = self.counters.local_steps
             self.writes.collect()
-            if self.copy_schedule.wants_all or self.is_recovering or self.writes.pending:
+            if schedule.wants_all or self.is_recovering or self.writes.pending:
                 count = ALL_FRAGMENTS
+            elif self._copies_once:
+                count = schedule.fragments_imminent(self.counters)
+                current_since = 0
             due = [store.states[index] for index in self.cycle.upcoming(count)]
-            if has_changed:
-                self._copy(due)
-            elif count == ALL_FRAGMENTS or not self._copies_once:
-                self._copy(entry for entry in due if entry.copied_step != step)
-            elif self.copy_schedule.is_round_near:
-                self._copy(entry for entry in due if entry.copied_step is None)
+            self._copy(each for each in due if has_changed or not each.has_copy(current_since))
         finally:
             store.lock.release()
 

@@ -46,11 +46,21 @@ class HostFallback(TorchFunctionMode):
         else:
             return result
         for target, source in zip(tree_leaves(written), tree_leaves(values), strict=True):
-            target.copy_(source)
+            _span(target).copy_(_span(source))
         return written
 
 
 def _on_host(argument: Any) -> Any:
     if isinstance(argument, torch.device):
         return devices.CPU
-    return argument.cpu() if isinstance(argument, Tensor) else argument
+    if not isinstance(argument, Tensor) or argument.is_cpu:
+        return argument
+    return _span(argument).cpu().as_strided(argument.shape, argument.stride())
+
+
+def _span(tensor: Tensor) -> Tensor:
+    """Returns a flat view with the gaps of `tensor`, whose own copy would allocate on the GPU."""
+    if not tensor.numel():
+        return tensor.flatten()
+    last = sum((size - 1) * step for size, step in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.as_strided((last + 1,), (1,))

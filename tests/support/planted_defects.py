@@ -1,0 +1,173 @@
+"""Runs `lasgd selftest` on two local ranks, with a defect in the code of rank 1's worker."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import pkgutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
+
+import simulated_device
+from lasgd.communication.network import sockets
+
+TIMEOUT_S = 290
+QUICK = ("--parameters=20k", "--step-time=0.005")
+
+
+class Defect(NamedTuple):
+    target: str
+    replace: Callable[[Callable], object]
+    """Returns the replacement of the target, given the original."""
+    expected: str
+    """A pattern of the report."""
+    needs_device: bool = False
+    options: Sequence[str] = ()
+
+
+def nothing(original: Callable) -> Callable:
+    return lambda *_, **__: None
+
+
+def decode_inexactly(original: Callable) -> Callable:
+    return lambda codec, codes, total, factors=(1.0,): original(
+        codec, codes, total, [factor if total.is_cpu else 1.0001 * factor for factor in factors]
+    )
+
+
+def disturb_the_mean(original: Callable) -> Callable:
+    def add_momentum(latest, *arguments) -> None:
+        original(latest, *arguments)
+        latest.values[0] += 1e-3
+
+    return add_momentum
+
+
+def keep_own_weights(original: Callable) -> Callable:
+    return lambda tensors: original([tensor.detach().clone() for tensor in tensors])
+
+
+def ignore_overflow(original: Callable) -> Callable:
+    def wait_overflow_shared(reduction, bucket) -> None:
+        bucket.buffer().nan_to_num_(0.0, 0.0, 0.0)
+        original(reduction, bucket)
+
+    return wait_overflow_shared
+
+
+CODECS = "lasgd.core.collectives.codec_implementations"
+DEFECTS = {
+    "a wrong codec": Defect(
+        f"{CODECS}.Int8Codec.add_decoded",
+        decode_inexactly,
+        r"FAILED on rank 1 \(codecs\): the int8 codec does not decode on cuda",
+        needs_device=True,
+    ),
+    "a missing fence": Defect(
+        "lasgd.core.tensors.stream_fences._EventFences.before_communicator_access",
+        nothing,
+        r"FAILED on rank 1 \(order of the streams\): a round has read the weights before",
+        needs_device=True,
+    ),
+    "a hung rank": Defect(
+        f"{CODECS}.SparseCodec.encode",
+        lambda _: lambda *_: time.sleep(3600),
+        r"FAILED on rank 1 \(codecs\): no progress.*Rank 1 .*planted_defects.py.*in _encode",
+        options=["--timeout=30"],
+    ),
+    "a crash": Defect(
+        "lasgd.core.model.replica.Replica.renew_copies",
+        lambda _: lambda *_: ctypes.string_at(0),
+        r"FAILED on rank 1 \(order of the streams\): .*SIGSEGV.*in hand_over_all",
+    ),
+    "a lost correction": Defect(
+        "lasgd.core.tensors.fragment_views.FragmentViews.apply_residual",
+        nothing,
+        r"FAILED on rank 1 \(order of the streams\): the correction of a round has not reached",
+    ),
+    "unequal means": Defect(
+        "lasgd.core.update_rule.latest_mean.LatestMean.add_momentum",
+        disturb_the_mean,
+        r"FAILED on rank 1 \(equal means in fp32 rounds\): the mean of round \d+ differs",
+    ),
+    "an overflow that is not shared": Defect(
+        "lasgd.ddp.reduction.Reduction._wait_overflow_shared",
+        ignore_overflow,
+        r"FAILED on ranks 0, 1 \(GradScaler\): this rank has not skipped",
+    ),
+    "averages on a full GPU": Defect(
+        "lasgd.runtime.placement._has_room",
+        lambda _: lambda *_: True,
+        r"FAILED on rank 1 \(a nearly full GPU\): the averages are in the other place",
+        needs_device=True,
+    ),
+    "a fallback that leaves the replicas apart": Defect(
+        "lasgd.ddp.optimizers.wait_mean",
+        keep_own_weights,
+        r"FAILED on ranks 0, 1 \(a fallback to exact DDP\): the replicas differ",
+    ),
+    "an exit that does not wait for the round": Defect(
+        "lasgd.runtime.lifecycle.component.COMPUTATION_TIMEOUT_S",
+        lambda _: 0.0,
+        r"FAILED on rank 1 \(an exit within a round\): the process was killed by SIGABRT",
+    ),
+}
+
+
+class Outcome(NamedTuple):
+    codes: list[int]
+    output: str
+    report: str
+
+
+def run(
+    folder: Path, defect: str = "", options: Sequence[str] = QUICK, on_device: bool = False
+) -> Outcome:
+    """Starts the ranks with Slurm's variables, and returns what the first has printed."""
+    if defect:
+        options = [*options, *DEFECTS[defect].options]
+        on_device |= DEFECTS[defect].needs_device
+    with sockets.listen("127.0.0.1", 0) as listener:
+        port = listener.getsockname()[1]
+    common = os.environ | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    common |= {"SLURM_NTASKS": "2", "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    if on_device:
+        common |= simulated_device.environment("cuda", log_file=folder / "hazards")
+    with contextlib.ExitStack() as cleanup:
+        processes = []
+        for rank in range(2):
+            own = common | {
+                "SLURM_PROCID": str(rank),
+                "SLURM_LOCALID": "0",
+                "GROUP_RANK": str(rank),
+            }
+            program = [__file__, defect] if defect and rank else ["-m", "lasgd"]
+            command = [sys.executable, *program, "selftest", f"--out={rank}.txt", *options]
+            log = cleanup.enter_context(open(folder / f"{rank}.log", "wb"))
+            processes.append(subprocess.Popen(command, cwd=folder, env=own, stdout=log, stderr=log))
+            cleanup.callback(processes[-1].kill)
+        codes = [process.wait(TIMEOUT_S) for process in processes]
+    return Outcome(codes, (folder / "0.log").read_text(), (folder / "0.txt").read_text())
+
+
+if __name__ == "__main__":
+    simulated_device.install_from_environment()
+    name, *arguments = sys.argv[1:]
+    if arguments[0] == "selftest":
+        from lasgd.commands import app
+        from lasgd.selftest import supervisor
+
+        supervisor.WORKER = (__file__, name)
+        sys.exit(app.main(arguments))
+
+    from lasgd.selftest import worker
+
+    target = DEFECTS[name].target
+    mock.patch(target, DEFECTS[name].replace(pkgutil.resolve_name(target))).start()
+    worker.main(*arguments)
