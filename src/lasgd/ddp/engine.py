@@ -140,7 +140,12 @@ class Engine:
 
     def on_round(self, callback: Callable[[], None]) -> None:
         """Makes the communicator call `callback` whenever a mean has arrived."""
-        self.context.interval_callbacks.append(lambda kind, *_: kind == "round" and callback())
+
+        def on_interval(kind: str, begin_s: float, end_s: float) -> None:
+            if kind == "round":
+                callback()
+
+        self.context.interval_callbacks.append(on_interval)
 
     def describe_rounds(self) -> tuple[str, float, float, float]:
         """Returns the wire format, its bits per element, the staleness and the distance."""

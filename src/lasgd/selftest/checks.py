@@ -101,8 +101,13 @@ class Checks:
         for on_host in {self._device.type != "cpu", False}:
             weights = nn.Parameter(torch.zeros(PARAMETERS, device=self._device))
             model = nn.ParameterList([weights])
-            options = {"averages_on_host": on_host, "sends_from_device": True}
-            replica = Replica(model, RankCounters(1, 0), keeps_mean=True, **options)
+            replica = Replica(
+                model,
+                RankCounters(1),
+                keeps_mean=True,
+                averages_on_host=on_host,
+                sends_from_device=True,
+            )
             replica.hand_over_all()
             self._busy(DELAY_S)
             weights.data.fill_(1.0)

@@ -104,7 +104,7 @@ class Supervisor:
         """Runs all checks, writes the report to `out`, and returns the exit code."""
         # Connecting cannot be interrupted, so Ctrl-C kills this process meanwhile.
         waiting = RankResults(self._versions, problem="it has not connected to the other ranks")
-        self._write(out, [waiting])
+        self._write(out, [RankResults()] * self._rank + [waiting])
         try:
             arguments = _choose_arguments(self._wait_introduced())
             with signal_handler(self._interrupt, [signal.SIGINT, signal.SIGTERM]):
