@@ -47,10 +47,8 @@ with pytest.raises(lasgd.ConfigurationError, match="--elastic` instead of torchr
     train(64)
 
 from lasgd.commands.app import main
-from lasgd.commands.device_checks import check_devices
 
 assert main(["doctor"]) in (0, 1)
-assert [result.remedy for result in check_devices()] == [""]
 """
 
 

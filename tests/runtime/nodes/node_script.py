@@ -54,7 +54,7 @@ elif kind == "fsdp":
 optimizer = torch.optim.AdamW([p for p in module.parameters() if p.requires_grad], lr=0.01)
 config = lasgd.AveragingConfig(checkpoint_every_s=1.0)
 averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=8, run="run", config=config)
-if dist.get_rank() == 0:
+if dist.get_rank() == 0 and averaging.runtime.run_state.world_size > 1:  # else it has none
     assert (
         averaging.runtime.replica.hooks.outer_momentum(
             averaging.runtime.replica.layout.slots[0].tensor()

@@ -69,7 +69,8 @@ model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(4)))
 for parameter in model.parameters():
     parameter.detach().fill_(1.0)
 optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=0.0, momentum=0.9)
-with lasgd.attach(model, optimizer, seconds=100, batch_size=1) as averaging:
+config = lasgd.AveragingConfig(algorithm_settings={"outer_momentum": 0.8})
+with lasgd.attach(model, optimizer, seconds=100, batch_size=1, config=config) as averaging:
     assert averaging.runtime.algorithm.outer_momentum
     state, written_round = averaging.runtime.loop_state, None
     while not averaging.finished:
