@@ -140,7 +140,7 @@ def selftest_output(results: Mapping[str, Result]) -> str:
     """Quotes the forecast that `lasgd selftest` has printed on the slow link."""
     report = results["ddp_selftest"]["figures"]["runs"]["10 Mbit/s"]["report"]
     (forecast,) = re.findall(r"The link all-reduces.*as DDP\.", report, re.DOTALL)
-    return f"```text\n{forecast}\n```"
+    return f"```text\n{forecast}\n```\n"
 
 
 def devices(results: Mapping[str, Result]) -> str:

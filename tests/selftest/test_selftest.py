@@ -28,7 +28,6 @@ def real_run(test):
 
 
 @real_run
-@pytest.mark.smoke
 @needs_simulated_device
 def test_all_checks_pass_on_the_simulated_device(tmp_path):
     codes, output, report = planted_defects.run(tmp_path, on_device=True)
@@ -44,7 +43,10 @@ def test_all_checks_pass_on_the_simulated_device(tmp_path):
 @(pytest.mark.gpu if has_gpus(2) else lambda test: test)
 @pytest.mark.parametrize(
     "launcher",
-    ["torch.distributed.run --standalone --nproc-per-node=2 -m", "lasgd run --ranks=2 -m"],
+    [
+        "torch.distributed.run --standalone --nproc-per-node=2 -m",
+        pytest.param("lasgd run --ranks=2 -m", marks=pytest.mark.smoke),
+    ],
 )
 def test_it_passes_under_each_launcher(tmp_path, launcher):
     words = [sys.executable, "-m", *launcher.split(), "lasgd", "selftest", *QUICK]

@@ -28,6 +28,7 @@ from torch import nn
 import lasgd
 import simulated_device
 from lasgd.core.model.replica import Replica
+from lasgd.ddp import engine
 from lasgd.ddp.registration import current_coordinator
 from lasgd.runtime.membership.broadcast import digest
 from simulated_device import collectives, memory
@@ -183,6 +184,7 @@ def shares_memory(width: int, bytes_per_parameter: float, used_share: float) -> 
     ballast_bytes = int(used_share * capacity_bytes) - script_bytes
     ballast = torch.empty(ballast_bytes, dtype=torch.uint8, device="cuda")
 
+    engine.IDLE_S = TIMEOUT_S
     training = Training(width)
     training.step(3)
     training.count_rounds()
@@ -190,8 +192,8 @@ def shares_memory(width: int, bytes_per_parameter: float, used_share: float) -> 
     # The optimizer's temporary memory would hide that of the rounds, so it pauses now.
     memory.usage.reset_peak()
     end = training.rounds + 8
-    while training.rounds < end:
-        time.sleep(0.01)
+    while any(current_coordinator().cluster.wait_gathered("rounds", training.rounds < end, bool)):
+        time.sleep(0.05)
     own_bytes = [ballast.nbytes, 20 * parameters]  # weights, gradients, buckets and two moments
     return training.result(
         device_bytes_per_parameter=(memory.usage.peak_bytes - sum(own_bytes)) / parameters,
