@@ -65,7 +65,8 @@ def check_torchrun(arguments: list[str]) -> None:
         assert parsed.training_script_args[0] in ("train.py", "-m")
         return
     assert parsed.training_script == "lasgd"
-    assert "--out" in parsed.training_script_args  # all ranks need the same
+    if parsed.training_script_args[0] != "selftest":  # which has no run folder
+        assert "--out" in parsed.training_script_args  # all ranks need the same
     check_lasgd(parsed.training_script_args)
 
 
@@ -122,7 +123,8 @@ def test_every_page_with_a_multi_host_command_sets_the_secret():
     multi_host = {
         document
         for document, _, command in COMMANDS
-        if re.search(r"--nnodes|--join \S+:\d", command) and "lasgd.ddp" not in command
+        if re.search(r"--nnodes|--join \S+:\d", command)
+        and not re.search(r"lasgd\.ddp|lasgd selftest", command)  # DDP programs need no secret
     }
     assert multi_host <= {
         document for document, _, command in COMMANDS if "LASGD_SECRET=" in command

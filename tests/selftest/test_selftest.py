@@ -14,8 +14,8 @@ import torch.distributed as dist
 import planted_defects
 from device_programs import has_gpus
 from lasgd.commands.app import main
-from lasgd.selftest import supervisor
-from lasgd.selftest.report import redact
+from lasgd.selftest import supervision
+from lasgd.selftest.reporting import redact
 from planted_defects import DEFECTS, QUICK
 from portable_processes import started
 from simulated_devices import assert_used_without_hazards, needs_simulated_device
@@ -88,15 +88,15 @@ def test_a_single_rank_is_told_how_to_start_several(tmp_path, monkeypatch, capfd
 
 def test_different_versions_are_explained_and_reported(tmp_path, monkeypatch):
     store = dist.HashStore()
-    monkeypatch.setattr(supervisor, "_wait_store", lambda timeout: store)
+    monkeypatch.setattr(supervision, "_wait_store", lambda timeout: store)
     monkeypatch.setenv("WORLD_SIZE", "2")
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "1")
     codes = []
     threads = []
     for rank in range(2):
         monkeypatch.setenv("RANK", str(rank))
-        monkeypatch.setattr(supervisor, "__version__", f"0.{rank}.0")
-        own = supervisor.Supervisor(0, 0.2, 60.0)
+        monkeypatch.setattr(supervision, "__version__", f"0.{rank}.0")
+        own = supervision.Supervisor(0, 0.2, 60.0)
         out = tmp_path / str(rank)
         threads.append(threading.Thread(target=lambda own=own, out=out: codes.append(own.run(out))))
         threads[-1].start()

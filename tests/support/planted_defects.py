@@ -161,9 +161,9 @@ if __name__ == "__main__":
     name, *arguments = sys.argv[1:]
     if arguments[0] == "selftest":
         from lasgd.commands import app
-        from lasgd.selftest import supervisor
+        from lasgd.selftest import supervision
 
-        supervisor.WORKER = (__file__, name)
+        supervision.WORKER = (__file__, name)
         sys.exit(app.main(arguments))
 
     from lasgd.selftest import worker

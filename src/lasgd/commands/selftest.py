@@ -48,7 +48,7 @@ def selftest(
     if out.is_dir() or not os.access(out.parent, os.W_OK):
         raise ConfigurationError(f"the report cannot be written to {out}. Choose a file with --out")
 
-    from lasgd.selftest.supervisor import Supervisor  # imports torch
+    from lasgd.selftest.supervision import Supervisor  # imports torch
 
     count = round(float(size[1]) * UNITS[size[2]])
     return Supervisor(count, step_time, timeout).run(out)

@@ -16,7 +16,7 @@ from lasgd.common.errors import ConfigurationError, format_bytes
 from lasgd.common.protocol import Seconds
 from lasgd.ddp.registration import current_coordinator, wait_ended
 from lasgd.ddp.wrapper import DistributedDataParallel, TorchDDP
-from lasgd.selftest.report import Forecast, Measurement
+from lasgd.selftest.reporting import Forecast, Measurement
 from lasgd.selftest.workload import Busy, Training, time_call
 from lasgd.system.host import available_memory_bytes
 

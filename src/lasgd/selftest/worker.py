@@ -21,7 +21,7 @@ from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.selftest.checks import Checks
 from lasgd.selftest.forecast import check_size, wait_forecast
-from lasgd.selftest.report import EXIT_CHECK, HEARTBEAT_FILE, RESULTS_FILE, Blame, RankResults
+from lasgd.selftest.reporting import EXIT_CHECK, HEARTBEAT_FILE, RESULTS_FILE, Blame, RankResults
 from lasgd.system import files, signals
 from lasgd.system.process_trees import die_with_parent
 

@@ -33,8 +33,8 @@ from lasgd.communication.network.secret import Secret
 from lasgd.communication.network.store_client import StoreClient
 from lasgd.launcher.processes.child import ChildProcess, describe_exit, wait_stopped
 from lasgd.launcher.processes.safe_output import print_line
-from lasgd.selftest import report
-from lasgd.selftest.report import RankResults
+from lasgd.selftest import reporting
+from lasgd.selftest.reporting import RankResults
 
 T = TypeVar("T")
 
@@ -123,7 +123,7 @@ class Supervisor:
             ranks = [each or silent for each in rows]
             self._write(out, ranks)
             if self._is_speaker:
-                print_line(f"\n{report.describe_result(ranks)}")
+                print_line(f"\n{reporting.describe_result(ranks)}")
                 print_line(f"The report is in {out}. It has no secret, user name or address.")
             self._wait_gathered("written", True, GRACE_S)  # the store may end with rank 0
         if any(each.is_bad_input for each in ranks):
@@ -139,13 +139,13 @@ class Supervisor:
 
     def _write(self, out: Path, ranks: list[RankResults]) -> None:
         if self._is_speaker:
-            out.write_text(report.describe_report(ranks), encoding="utf-8")
+            out.write_text(reporting.describe_report(ranks), encoding="utf-8")
 
     def _interrupt(self, *_: Any) -> None:
         self._is_interrupted = True
 
     def _redact(self, text: str) -> str:
-        return report.redact(text, [*self._names, os.environ.get("LASGD_SECRET", "")])
+        return reporting.redact(text, [*self._names, os.environ.get("LASGD_SECRET", "")])
 
     # The other ranks
 
@@ -195,7 +195,7 @@ class Supervisor:
     def _wait_worker(self, arguments: list[str]) -> None:
         with tempfile.TemporaryDirectory(prefix="lasgd-", ignore_cleanup_errors=True) as name:
             folder = Path(name)
-            (folder / report.HEARTBEAT_FILE).touch()
+            (folder / reporting.HEARTBEAT_FILE).touch()
             # The store exists already, also if rank 0 would otherwise create it.
             variables = {"TORCHELASTIC_USE_AGENT_STORE": "True", "LASGD_RUN": ""}
             argv = [sys.executable, *WORKER, name, *arguments]
@@ -209,12 +209,12 @@ class Supervisor:
             output = (folder / "output").read_text(encoding="utf-8", errors="replace")
 
         if problem == STOPPED and not self._results.problem:
-            self._results.blame = report.Blame.CONSEQUENCE
+            self._results.blame = reporting.Blame.CONSEQUENCE
         if problem:
             self._results.problem = self._results.problem or problem
             self._results.output = output[-MAX_OUTPUT_CHARACTERS:]
         else:
-            self._results.finished[report.EXIT_CHECK] = ""
+            self._results.finished[reporting.EXIT_CHECK] = ""
             self._print_checks()
 
     def _wait_ended(self, worker: ChildProcess, folder: Path) -> str:
@@ -224,7 +224,7 @@ class Supervisor:
             time.sleep(POLL_INTERVAL_S)
             code = worker.poll()
             self._read_results(folder)
-            silent_s = time.time() - (folder / report.HEARTBEAT_FILE).stat().st_mtime
+            silent_s = time.time() - (folder / reporting.HEARTBEAT_FILE).stat().st_mtime
             if code == 0:
                 return ""
             if self._is_interrupted:
@@ -249,14 +249,14 @@ class Supervisor:
 
     def _read_results(self, folder: Path) -> None:
         with contextlib.suppress(OSError):  # the worker is still starting
-            content = (folder / report.RESULTS_FILE).read_bytes()
+            content = (folder / reporting.RESULTS_FILE).read_bytes()
             self._results = msgspec.json.decode(content, type=RankResults)
         self._print_checks()
 
     def _print_checks(self) -> None:
         checks = list(self._results.finished.items())
         for check in checks[self._printed :] if self._is_speaker else []:
-            print_line(report.describe_check(*check))
+            print_line(reporting.describe_check(*check))
         self._printed = len(checks)
 
 
