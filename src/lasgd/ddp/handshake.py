@@ -87,14 +87,16 @@ class Handshake:
         long_s = max(MIN_PROBE_S, PROBE_LATENCIES * latency_s)
         n_bytes = MIN_PROBE_BYTES
         while True:
-            begin_s, cpu_s = time.perf_counter(), time.process_time()
+            begin_s = time.perf_counter()
+            begin_cpu_s = time.process_time()
             duration_s = self._wait_timed(n_bytes)
             if duration_s > long_s:  # a busy machine must not look like a slow link
                 duration_s = min(duration_s, self._wait_timed(n_bytes))
             if duration_s > long_s or n_bytes >= MAX_PROBE_BYTES:
                 break
             n_bytes *= 2
-        is_busy = time.process_time() - cpu_s > MIN_BUSY_SHARE * (time.perf_counter() - begin_s)
+        cpu_s = time.process_time() - begin_cpu_s
+        is_busy = cpu_s > MIN_BUSY_SHARE * (time.perf_counter() - begin_s)
         is_cpu_bound = n_bytes >= MAX_PROBE_BYTES and any(self.wait_gathered(is_busy, bool))
         return AllReduceCost(latency_s, n_bytes / duration_s, is_cpu_bound)
 

@@ -85,13 +85,14 @@ class Placement(RuntimeComponent):
     def move_if_due(self) -> None:
         """Moves the averages if they are in the wrong place. Call it between two rounds."""
         if self._wants_device:
-            self._wants_device = False
             try:
                 self._move(to_host=False)
             except RuntimeError as error:
                 if not devices.is_out_of_memory(error):
                     raise
                 self._warn("the GPU has run out of memory, so the averages stay on the host")
+            # Only now, so that `describe` names the GPU during the move too.
+            self._wants_device = False
         elif not self._replica.fences.is_on_host and self._is_short_of_memory():
             self._move(to_host=True)
             self._warn("the GPU is running out of memory, so the averages have moved to the host")

@@ -36,7 +36,7 @@ MIN_ROUNDS = 12
 PAUSE_S = 0.005
 """The pause after a step, without which so small a model would starve the background threads."""
 MAX_LOSS_RATIO = 0.7
-"""The largest ratio of the final to the initial loss that passes. It is usually about 0.2."""
+"""The largest ratio of the final to the initial loss that passes."""
 CODEC_ELEMENTS = 1_000_003
 MAX_ENCODING_DIFFERENCE = 0.01
 """Devices may round differently when they encode, but only at a few elements."""

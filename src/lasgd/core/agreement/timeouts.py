@@ -11,7 +11,7 @@ ROUND_TIMEOUT_S = 60.0
 """The default timeout of one averaging round."""
 
 THREAD_TIMEOUT_S = 2.0
-"""The maximum time for which closing a run waits for each background thread."""
+"""How long closing a run waits for a background thread, unless that thread runs rounds."""
 
 LEADER_TIMEOUT_S = 300.0
 """How long the other ranks wait after training for the leader's script to end. torchrun's exit

@@ -50,7 +50,7 @@ class Int8Codec:
             exact_scales = torch.maximum(highest, lowest.neg_()).div_(127.0)
             # With a denormal scale, a quotient could be rounded beyond the range of int8.
             scales.copy_(exact_scales.clamp_min_(MIN_NORMAL))
-            scales.view(torch.int32).bitwise_and_(~0xFF)
+            scales.view(torch.int32).bitwise_and_(~0xFF)  # which leaves 16 significant bits
             divisors = scales.to(blocks.dtype)
             blocks.div_(divisors).round_()
             rows.view(torch.int8)[:, 4 : 4 + blocks.shape[1]].copy_(blocks)

@@ -371,9 +371,13 @@ class CompressedRound:
 
     def add_update(self, target: Tensor, momenta: Momenta) -> None:
         """Implements `AllReduceResult.add_update`, after `finish`."""
-        ends = [end for end, _ in momenta]
-        factors = list(zip([0, *ends], ends, (beta for _, beta in momenta), strict=False))
-        add_update(self._codec, self._update, target[: ends[-1]], self._sent.scales, factors)
+        factors = []
+        begin = 0
+        for end, beta in momenta:
+            factors.append((begin, end, beta))
+            begin = end
+        parameters = target[:begin]  # the model's buffers follow, and have no momentum
+        add_update(self._codec, self._update, parameters, self._sent.scales, factors)
 
     def _wait_on_host(self, codes: Tensor, host_codes: Tensor) -> None:
         if not self._fences.is_on_host:

@@ -174,7 +174,10 @@ class CopySchedule:
         first_step = math.floor(shortest * (1 - 1 / COPIES_PER_ROUND))
         if self._idle_steps + 1 < first_step and not is_cautious:
             return 0
-        return min(max(self._recent_rounds) + is_cautious, self._max_rounds_in_next_step(counters))
+        expected_rounds = max(self._recent_rounds)
+        if is_cautious:  # recent rounds have lacked their copy
+            expected_rounds += 1
+        return min(expected_rounds, self._max_rounds_in_next_step(counters))
 
     def _max_rounds_in_next_step(self, counters: RankCounters) -> int:
         due_s, interval_s = self._timetable

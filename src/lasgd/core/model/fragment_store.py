@@ -67,6 +67,7 @@ class FragmentStore:
         self.copies: dict[str, Tensor] | None = None
         """The copy of each tensor of the model, or None if the residual's memory holds them."""
 
+        # It differs from `fences.is_on_host` only while `move` allocates, outside the lock.
         self._allocates_on_host = fences.is_on_host
         sections = [slot.section for slot in layout.slots]
         self._has_remainders = Section.LOW_PRECISION in sections
@@ -233,7 +234,8 @@ class FragmentStore:
             self.copies = copies
             for entry, own_views in zip(self.states, views, strict=True):
                 entry.replace_memory(own_views, copies)
-            self.fences.is_offloaded = self._allocates_on_host = to_host
+            self._allocates_on_host = to_host
+            self.fences.is_offloaded = to_host
             self.fences.after_communicator_access()
 
     # Changing the layout, on the side stream
