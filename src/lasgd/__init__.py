@@ -11,7 +11,7 @@ Each package imports only from the packages that are listed above it:
     runtime         the threads and hooks that run an algorithm on a real rank
     storage         checkpoints, records and the run folder
     api             `attach` and `connect`
-    ddp             the replacement for DistributedDataParallel
+    ddp             the replacements for DDP, FSDP2 and DeepSpeed
     launcher        `lasgd run`: invitations, processes, SSH, and Ray Train
     selftest        `lasgd selftest`: checks of DDP training, and a forecast of its speed
     emulation       slow links and stragglers, for real and simulated runs
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from lasgd.common.devices import select_device
     from lasgd.communication.rendezvous.group import RankGroup
     from lasgd.config import AveragingConfig
+    from lasgd.ddp.fsdp import fully_shard
     from lasgd.ddp.mean import mean_model
     from lasgd.ddp.registration import stats
     from lasgd.ddp.wrapper import DistributedDataParallel
@@ -69,6 +70,7 @@ __all__ = [
     "__version__",
     "attach",
     "connect",
+    "fully_shard",
     "load_classifier",
     "mean_model",
     "select_device",
@@ -84,6 +86,7 @@ _LAZY_MODULES = {
     "Recorder": "storage.recording.recorder",
     "attach": "api.attach",
     "connect": "api.attach",
+    "fully_shard": "ddp.fsdp",
     "load_classifier": "recipe.classifier",
     "mean_model": "ddp.mean",
     "select_device": "common.devices",

@@ -168,7 +168,7 @@ def compare_gradients(set_gradients) -> GradientComparison:
         for rank, (model, comparison) in enumerate(zip(models, comparisons, strict=True)):
             set_gradients(rank, *model)
             for parameter in reversed(model):
-                comparison.add_gradient(parameter)
+                comparison.add_gradient(parameter, parameter.grad)
             comparison.add_step(is_averaged=True)
             statuses[rank] = Status("pass", signs=comparison.pop())
         for comparison in comparisons:

@@ -50,7 +50,7 @@ def disturb_the_mean(original: Callable) -> Callable:
 
 
 def keep_own_weights(original: Callable) -> Callable:
-    return lambda tensors: original([tensor.detach().clone() for tensor in tensors])
+    return lambda tensors, grid: original([tensor.detach().clone() for tensor in tensors], grid)
 
 
 def ignore_overflow(original: Callable) -> Callable:
@@ -97,7 +97,7 @@ DEFECTS = {
         r"FAILED on rank 1 \(equal means in fp32 rounds\): the mean of round \d+ differs",
     ),
     "an overflow that is not shared": Defect(
-        "lasgd.ddp.reduction.Reduction._wait_overflow_shared",
+        "lasgd.ddp.reduction.DdpReduction._wait_overflow_shared",
         ignore_overflow,
         r"FAILED on ranks 0, 1 \(GradScaler\): this rank has not skipped",
     ),

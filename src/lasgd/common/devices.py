@@ -272,9 +272,14 @@ def current_stream(device: torch.device) -> Any:
 
 @contextlib.contextmanager
 def use_stream(device: torch.device, stream: Any) -> Any:
-    """Makes the calling thread enqueue its operations on `stream` within a `with` block."""
-    module = _module(device)
-    with module.device(device), module.stream(stream):
+    """Makes the calling thread enqueue its operations on `stream` within a `with` block.
+
+    With None, which a device without streams has, it does nothing.
+    """
+    with contextlib.ExitStack() as stack:
+        if stream is not None:
+            stack.enter_context(_module(device).device(device))
+            stack.enter_context(_module(device).stream(stream))
         yield
 
 

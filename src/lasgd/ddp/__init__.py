@@ -1,8 +1,12 @@
-"""A replacement for DistributedDataParallel that does not wait for a slow network.
+"""Replacements for DDP, FSDP2 and DeepSpeed that do not wait for a slow network.
 
     wrapper       the class `lasgd.DistributedDataParallel`
-    __main__      `python -m lasgd.ddp`, which gives that class to an unedited program
-    patching      replaces PyTorch's class; `bootstrap/` repeats that in child processes
+    fsdp          `lasgd.fully_shard`
+    zero          the adapter for DeepSpeed
+    shards        the rows and columns of ranks, which those two have in common
+    __main__      `python -m lasgd.ddp`, which gives all three to an unedited program
+    patching      makes the replacements; `bootstrap/` repeats them in child processes
+    modes         the user's mode, and the messages for a program that stays as it is
     registration  connects each new wrapper to the coordinator of its process
     choice        the states of a run, and when it changes them; without I/O
     coordinator   switches all ranks between exact DDP and averaging
@@ -23,4 +27,5 @@
 
 A *pass* is a backward pass in which DDP would all-reduce gradients. All ranks of a correct DDP
 program make the same passes, so they can agree to switch between exact DDP and averaging at a pass.
+To the coordinator, a sharded model is a wrapper too.
 """

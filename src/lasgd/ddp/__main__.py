@@ -1,9 +1,10 @@
-"""Runs a DistributedDataParallel program with lasgd's class in the place of PyTorch's.
+"""Runs a DDP, FSDP2 or DeepSpeed program, and averages in the background on a slow network.
 
 usage: torchrun ... -m lasgd.ddp SCRIPT [ARGUMENTS]
        torchrun ... -m lasgd.ddp -m MODULE [ARGUMENTS]
 
 LASGD_DDP=exact or LASGD_DDP=averaging forces that mode. Otherwise lasgd chooses by measuring.
+LASGD_DDP=off leaves the program as it is.
 LASGD_DDP_TIMEOUT_S is the time after which a rank that does not respond ends the run. The default
 is the timeout of the program's process group.
 LASGD_RUN=FOLDER records the run for `lasgd watch` and TensorBoard.

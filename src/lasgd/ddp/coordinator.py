@@ -24,11 +24,9 @@ from lasgd.common.protocol import Count, Seconds
 from lasgd.ddp import optimizers
 from lasgd.ddp.choice import MIN_SHARE, Choice, Event, State
 from lasgd.ddp.engine import Engine, find_unsupported, unfrozen
-from lasgd.ddp.handshake import Handshake
 from lasgd.ddp.lockstep import LEAD, Collator, Lockstep, Status
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.monitor import Monitor
-from lasgd.ddp.notices import format_duration
 from lasgd.ddp.optimizers import OptimizerWatch
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import IterationTimer, IterationTimes, Kind
@@ -95,24 +93,25 @@ class Coordinator:
 
     # Wrappers
 
-    def wait_reached(self, status: Status, timeout_s: float | None = None) -> None:
-        """Waits until all nodes create a wrapper or end. Raises PeerError if a node does not."""
+    def wait_wrapper(self) -> None:
+        """Waits until all nodes create a wrapper. Raises PeerError if a node does not."""
+        self._wait_reached(Status("wrapper"))
+
+    def _wait_reached(self, status: Status, timeout_s: float | None = None) -> None:
         self._lockstep.send(status)
         try:
             self._wait_flushed(timeout_s)
         finally:
             self._move(Event.CHANGE)
 
-    def add(self, wrapper: Any, mode: str) -> Reduction:
+    def add(self, wrapper: Any, reduction: Reduction) -> None:
         """Adds a wrapper to the training that is about to begin."""
         if self._passes:
             self._passes = 0
             self._reductions = []
         self._optimizers.forget_wrappers()
-        reduction = Reduction(wrapper, mode, self)
         self._reductions.append(reduction)
         weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
-        return reduction
 
     def _remove(self, reference: weakref.ref[Reduction]) -> None:
         """Releases the memory of a wrapper that has been deleted."""
@@ -149,9 +148,9 @@ class Coordinator:
         if self.cluster.rank == 0 and (folder := os.environ.get("LASGD_RUN")):
             from lasgd.ddp.recording import DdpRecorder  # pydantic is slow to import
 
-            model = type(reduction.module).__name__
+            model = reduction.module.__class__.__name__
             self._recorder = DdpRecorder(folder, self.monitor, model, dist.get_world_size())
-        self.timer = IterationTimer(reduction.parameters[0].device)
+        self.timer = IterationTimer(reduction.device)
         self.monitor.start_clock()
 
     def wait_pass(self, reduction: Reduction, timer: IterationTimer) -> None:
@@ -192,7 +191,7 @@ class Coordinator:
 
     def _on_step(self, steps: int) -> None:
         """Counts a step of an optimizer that has now taken `steps`."""
-        if self._reductions and is_capturing(self._reductions[0].parameters[0].device):
+        if self._reductions and is_capturing(self._reductions[0].device):
             self.allow_capture()
         elif self._has_new_pass:
             self._has_new_pass = False
@@ -242,7 +241,7 @@ class Coordinator:
     def _wait_link_measured(self, reduction: Reduction) -> None:
         assert self._engine is not None
         before_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
-        self.cluster.cost = Handshake(reduction.wrapper).wait_cost()
+        self.cluster.cost = reduction.handshake.wait_cost()
         self._engine.link_share.update()
         self._choice.wait_s *= self.cluster.cost.duration_s(reduction.gradient_bytes) / before_s
         is_useless = self._choice.wait_s < MIN_SHARE / 2 * self.monitor.totals.step_s
@@ -275,9 +274,9 @@ class Coordinator:
         """Changes the state, and ends the averaging if the new state has none."""
         self._choice.move(event)
         if reason and self._engine:
-            self._say(f"continuing as exact DDP {_EQUALIZED}, because {reason}")
+            self._say(f"continuing as exact {self.monitor.baseline} {_EQUALIZED}, because {reason}")
         elif reason and not self._choice.fallbacks:  # a fallback has given its reason already
-            self._say(f"using exact DDP, because {reason}")
+            self._say_exact(reason)
         self._has_explained |= bool(reason)
         if event is Event.NEVER:  # the ranks no longer exchange their learning rates
             self._optimizers.unshare_rates()
@@ -285,6 +284,9 @@ class Coordinator:
             self._stop_engine()
             if self._choice.state is not State.UNLIKE_DATA:
                 self.gradients = None
+
+    def _say_exact(self, reason: str) -> None:
+        self._say(f"using exact {self.monitor.baseline}, because {reason}")
 
     def _wait_chosen(self, reduction: Reduction) -> None:
         is_forced = reduction.mode == "averaging"
@@ -298,7 +300,7 @@ class Coordinator:
             reduction.first_forward_s = 0.0
 
         if never:
-            self._say(f"using exact DDP, because {never}")
+            self._say_exact(never)
         elif event := self._choice.next_event(is_forced):
             reason = ""
             if event is Event.NO_FASTER:
@@ -330,15 +332,18 @@ class Coordinator:
         if never:
             self._move(Event.NEVER)
         elif not self._has_explained:
-            line = "using exact DDP, because averaging would save little so far"
-            self._say(". ".join([line, *self.cluster.describe_limit()]))
+            reason = "averaging would save little so far"
+            self._say_exact(". ".join([reason, *self.cluster.describe_limit()]))
         # If the ranks have resumed from their own replicas, exact DDP would keep their weights
         # different. A program that asks for exact DDP or has its own hook may want that.
         is_exempt = reduction.find_obstacle() or self.monitor.totals.averaged_steps
         own = 0 if is_exempt else sampled_checksum(reduction.parameters)
-        if len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1:
+        column = reduction.grid.ranks[0] if reduction.grid else 0
+        rows = self.cluster.wait_gathered("the replicas", (column, own), tuple[int, int])
+        if len(set(rows)) > len(dict(rows)):
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
-            self._optimizers.wait_equalized(self._parameters)
+            for each in self._reductions:
+                self._optimizers.wait_equalized(each.parameters, each.grid)
 
     def _wait_checked(self, reduction: Reduction) -> None:
         """Begins to average, unless the program is unsuitable on some rank."""
@@ -359,26 +364,29 @@ class Coordinator:
             self._move(Event.OBSTACLE, "" if must_wait else check.obstacle)
             return
 
-        reason = f"DDP waits about {format_duration(self._choice.wait_s)} in each iteration"
+        reason = self.monitor.describe_wait(self._choice.wait_s)
         if is_forced:
             reason = 'the mode is "averaging"'
         if self._passes > SETTLED_PASSES:  # the link may have changed
-            self.cluster.cost = Handshake(reduction.wrapper).wait_cost()
+            self.cluster.cost = reduction.handshake.wait_cost()
         for each in trained:
-            each.node_group = self.cluster.node_group
+            each.is_averaged = True
         self.has_scaler = check.has_scaler
         self._earlier_saved_s = self.monitor.totals.saved_s
         self._optimizers.begin_averaging(found)
         self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say, reason)
-        self.gradients = GradientComparison(self._engine.averaged, self.cluster.leaders)
-        self._lockstep.may_differ = True
+        compared = [parameter for each in trained for parameter in each.compared]
+        self.gradients = GradientComparison(compared or self._engine.averaged, self.cluster.leaders)
+        self._lockstep.begin_averaging()
+        optimizers.save_first_replica()
         self._move(Event.SUITABLE)
         self._has_explained = True
 
     def wait_equalized(self, reduction: Reduction) -> None:
         """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""
         self._kind = "switch"
-        self._optimizers.wait_equalized(reduction.parameters)
+        reduction.has_drifted = False
+        self._optimizers.wait_equalized(reduction.parameters, reduction.grid)
 
     def _stop_engine(self) -> None:
         engine, self._engine = self._engine, None
@@ -392,7 +400,7 @@ class Coordinator:
             del engine
             gc.collect()
         for reduction in self._reductions:
-            reduction.node_group = None
+            reduction.is_averaged = False
 
     def wait_closed(self, failure: str) -> None:
         """Ends the run, and prints its summary. `failure` says why the program has ended early.
@@ -403,7 +411,7 @@ class Coordinator:
         if self._recorder:
             self._recorder.stop_logging()  # while the statistics are still those of the training
         try:
-            self.wait_reached(Status("end", failure), END_WAIT_S)
+            self._wait_reached(Status("end", failure), END_WAIT_S)
         finally:
             self._choice.move(Event.NEVER)
             self._lockstep.close()

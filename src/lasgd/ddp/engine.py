@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms import registry
@@ -25,8 +25,9 @@ from lasgd.communication.transport.peers import Peers
 from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
+from lasgd.core.tensors.dtensors import is_dtensor, local_tensor
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.families import VARIABLE
+from lasgd.core.update_rule.families import VARIABLE, family_of
 from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.lockstep import Status
 from lasgd.ddp.machines import Cluster
@@ -36,6 +37,7 @@ from lasgd.ddp.unaveraged import ChangeWatch, read_buffer
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.nodes.role_selection import wait_node_role
+from lasgd.runtime.optimizer.override import has_torch_step
 from lasgd.runtime.optimizer.step_hooks import (
     OptimizerHooks,
     check_optimizers,
@@ -72,13 +74,15 @@ class Engine:
         self._first_line = [f"averaging in the background, because {reason}"]
         self._cluster = cluster
         self._say = say
-        model = _combine(reductions, optimizers)
-        self.averaged = [slot.tensor() for slot in FlatLayout(model).slots]
-        cluster.wait_broadcast(self.averaged, "the weights")
-        peers = cluster.wait_new_peers()
+        grid = reductions[0].grid
+        self._model = model = _combine(reductions, optimizers)
+        self._shards = _unwrap_shards(model)
+        self.averaged = [slot.tensor() for slot in FlatLayout(model, model.parameters()).slots]
+        cluster.wait_broadcast(self.averaged, "the weights", grid and grid.ranks)
+        peers = cluster.wait_new_peers(grid and grid.ranks)
         plan = _wait_plan(cluster, peers, model, optimizers)
         plan = replace(plan, warn=report, inform=self._inform)
-        self.link_share = LinkShare(cluster, peers)
+        self.link_share = LinkShare(cluster, peers, grid.row.size() if grid else 1)
         self._is_link_faster = False
 
         self._buffers = []
@@ -89,7 +93,7 @@ class Engine:
             lambda: [read_buffer(*place) for _, _, place in self._buffers], cluster.leaders
         )
 
-        batch_sizes = dict.fromkeys(cluster.leaders, plan.batch_size)
+        batch_sizes = dict.fromkeys(plan.group.members, plan.batch_size)
         self._workers = workers = RankWorkers(plan, batch_sizes, lambda: self._hooks.is_in_use)
         self._hooks = OptimizerHooks(
             optimizers,
@@ -175,6 +179,9 @@ class Engine:
         self.context.replica.fences.wait_training_access()
 
     def _before_step(self) -> None:
+        # FSDP gives a parameter a new shard if the program moves its model.
+        for name, parameter in self._shards.items():
+            self._model._parameters[name] = local_tensor(parameter).detach()
         if self.context.lifecycle.phase is LifecyclePhase.READY:
             # If averaging began in the closure of a step, that step has run without hooks.
             self._workers.write_monitor.accept()
@@ -203,7 +210,7 @@ class Engine:
                 self._stepped.wait_for(lambda: end_s - self._stepped_s < idle_s)
 
 
-def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> nn.Module:
+def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> Any:
     """Returns one module with all parameters of the optimizers, of which it ignores the local ones.
 
     Like DDP, it refers to the tensors themselves, so the program may rename them, as pruning does.
@@ -225,6 +232,13 @@ def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -
     return model
 
 
+def _unwrap_shards(model: Any) -> dict[str, Tensor]:
+    """Replaces the DTensors of a combined `model` with their local shards, and returns them."""
+    sharded = {name: each for name, each in model._parameters.items() if is_dtensor(each)}
+    model._parameters.update({name: local_tensor(each).detach() for name, each in sharded.items()})
+    return sharded
+
+
 @contextlib.contextmanager
 def unfrozen(reductions: Sequence[Reduction]) -> Iterator[None]:
     """Makes the runtime include the parameters that the program has frozen only for now."""
@@ -240,11 +254,25 @@ def unfrozen(reductions: Sequence[Reduction]) -> Iterator[None]:
 
 def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> str:
     """Returns why an engine would refuse these arguments, or ""."""
+    if len({each.grid for each in reductions}) > 1:
+        return "the program trains a sharded model along with a DDP wrapper"
+    model = _combine(reductions, optimizers)
     try:
         check_optimizers(optimizers)
-        FlatLayout(_combine(reductions, optimizers))
+        if _unwrap_shards(model) and (problem := _find_unsupported_shards(model, optimizers)):
+            return problem
+        FlatLayout(model, model.parameters())
     except ConfigurationError as error:
         return str(error)
+    return ""
+
+
+def _find_unsupported_shards(model: Any, optimizers: Sequence[Optimizer]) -> str:
+    if model._ddp_params_and_buffers_to_ignore:  # each machine would clip their gradients its way
+        return "the optimizer also updates parameters that fully_shard does not manage"
+    for optimizer in optimizers:
+        if family_of(optimizer).momentum == "none" and not has_torch_step(optimizer):
+            return f"the state of {type(optimizer).__name__} could not be made equal again"
     return ""
 
 
@@ -259,7 +287,9 @@ def _wait_plan(
     # A rank may pause for any time, as under DDP. The watchdog detects a lost rank.
     config = AveragingConfig(transport=connect, lighthouse=None, start_timeout_s=MAX_TIMEOUT_S)
     role = Role(model)
+    node_sizes = dict.fromkeys(range(peers.world_size), 1)
     if len(cluster.nodes) < peers.world_size:
+        node_sizes = {node[0]: len(node) for node in cluster.nodes}
         role = wait_node_role(model, model, cluster.node_group, peers, config)
     group = role.wait_group(config, lambda: RankGroup.from_transport(connect(peers, MAX_TIMEOUT_S)))
     arguments = RunArguments(
@@ -274,5 +304,4 @@ def _wait_plan(
         config=config,
     )
     plan = wait_plan(arguments, role, group, RunFiles(()))
-    node_sizes = {node[0]: len(node) for node in cluster.nodes}
     return replace(plan, node_sizes=node_sizes)

@@ -39,12 +39,12 @@ class AllReduceCost(NamedTuple):
 
 
 class Handshake:
-    """Collectives on a wrapper's process group, with that group's timeout."""
+    """Collectives on a process group of the program, with that group's timeout."""
 
-    def __init__(self, wrapper: Any):
-        self._group = wrapper.process_group
-        supports_cpu = dist.distributed_c10d.get_backend(self._group) in ("gloo", "lasgd")
-        self._device = "cpu" if supports_cpu else wrapper.device
+    def __init__(self, group: Any, device: torch.device):
+        self._group = group
+        supports_cpu = dist.distributed_c10d.get_backend(group) in ("gloo", "lasgd")
+        self._device = "cpu" if supports_cpu else device
 
     def wait_compared(self, mode: str, wire: str, tensors: Sequence[Tensor]) -> None:
         """Raises ConfigurationError unless all ranks have the same lasgd, settings and model."""

@@ -32,7 +32,9 @@ least PROBE_INTERVAL_S, and in at most a quarter of the steps."""
 class LinkShare:
     """Sets the limit for the connections of `peers`."""
 
-    def __init__(self, cluster: Cluster, peers: Peers):
+    def __init__(self, cluster: Cluster, peers: Peers, columns: int = 1):
+        """The `columns` of a sharded model have their own rounds, and share the link equally."""
+        self._columns = columns
         self._cluster = cluster
         self._peers = peers
         self._begin_s = self._probed_s = time.perf_counter()
@@ -50,7 +52,7 @@ class LinkShare:
             self._probed_s += elapsed_s
             self._limit(PROBE_SHARE)
         elif phase == PROBE_STEPS and self._probe_bytes is not None:
-            bytes_per_s = (sent_bytes - self._probe_bytes) / elapsed_s
+            bytes_per_s = self._columns * (sent_bytes - self._probe_bytes) / elapsed_s
             self._probe_bytes = None
             self.update()
             # A rate limiter passes bursts, so an unchanged link may seem somewhat faster.
@@ -69,7 +71,9 @@ class LinkShare:
     @property
     def _ranks(self) -> int:
         # In lasgd's backend, only the leaders use the network.
-        return len(self._cluster.nodes) if self._cluster.relay else self._peers.world_size
+        if self._cluster.relay:
+            return len(self._cluster.nodes)
+        return self._columns * self._peers.world_size
 
     @property
     def _bytes_per_s(self) -> float:
@@ -79,6 +83,6 @@ class LinkShare:
     def _limit(self, share: float) -> None:
         """Sets the limit, which takes a few milliseconds."""
         addresses = [parse_address(contact.address) for contact in self._peers.contacts]
-        limit = share * self._bytes_per_s / (len(self._cluster.nodes) - 1)
+        limit = share * self._bytes_per_s / (len(self._cluster.nodes) - 1) / self._columns
         limit_sending_rate(addresses, min(limit, 2**31 - 1))
         self._peers.messenger.max_relayed_bytes_per_s = limit

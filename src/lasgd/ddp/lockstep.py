@@ -101,8 +101,7 @@ class Lockstep:
     """Exchanges the statuses over `peers`, of which it takes ownership."""
 
     def __init__(self, peers: Peers, leaders: Sequence[int], timeout_s: float):
-        self.may_differ = False
-        """Whether the ranks have been averaged, and so may have decided differently."""
+        self._may_differ = False  # whether the ranks have been averaged
         self._peers = peers
         self._timeout_s = timeout_s
         self._wait_timeout_s = group_timeout_s(dist.group.WORLD)
@@ -118,19 +117,29 @@ class Lockstep:
         self._are_counts_equal = True
         self._silent: set[int] = set()
         self._ended: set[int] = set()
+        self._reported = ""  # a problem of a rank that leads no node, which rank 0 passes on
         self.failure = ""
         self._has_raised = False
         self._thread = threading.Thread(target=self._watch, name="lasgd-watchdog", daemon=True)
         self._thread.start()
 
+    def begin_averaging(self) -> None:
+        """Notes that the ranks may decide differently from now on, and have no problem yet."""
+        with self._changed:
+            self._may_differ = True
+            self._reported = ""
+
     def send(self, status: Status) -> None:
         """Announces that this rank has reached its next point. It does not block."""
         with self._changed:
             earlier, self._collectives = self._collectives, count_default_collectives()
+            if status.event == "pass" and self._reported and self._peers.rank == 0:
+                status = status._replace(problem=self._reported)
+                self._reported = ""
             if self._peers.rank in self._queues:
                 status = status._replace(collectives=self._collectives - earlier)
                 self._queues[self._peers.rank].append(status)
-            if self._peers.rank in self._queues or status.event == "end":
+            if self._peers.rank in self._queues or status.event == "end" or status.problem:
                 self._publish(status)
             self._pending += 1
 
@@ -223,7 +232,7 @@ class Lockstep:
                 if message is not None:
                     self._receive(self._ranks[message.source], bytes(message))
                 problem = self._find_frozen(links if tick_s > awake_s else {})
-                if self.may_differ and self._are_counts_equal:
+                if self._may_differ and self._are_counts_equal:
                     problem = problem or self._find_blocked()
                 suspicious_s = suspicious_s + TICK_S if problem and not message else 0.0
                 if suspicious_s > CONFIRM_S:
@@ -244,6 +253,8 @@ class Lockstep:
             self._fail(status.problem)
         elif rank in self._queues:
             self._queues[rank].append(status)
+        elif status.event == "pass":  # every rank of a sharded model has its own rounds
+            self._reported = status.problem
 
     def _find_frozen(self, links: Mapping[int, LinkStatus]) -> str:
         for rank, link in links.items():

@@ -72,6 +72,7 @@ class Cluster:
         self.leaders = [node[0] for node in self.nodes]
         self.node_group: Any = None
         """The process group of this rank's node, after `wait_node_group`."""
+        self._column: RankGroup | None = None
 
     @property
     def is_fast(self) -> bool:
@@ -127,15 +128,24 @@ class Cluster:
         """Returns every rank's JSON-serializable `value`."""
         return self._group.wait_gather(name, value, MAX_TIMEOUT_S, schema=schema)
 
-    def wait_broadcast(self, tensors: Sequence[Tensor], what: str) -> None:
-        """Broadcasts `tensors` from rank 0, and sends only the tensors that differ."""
+    def wait_broadcast(
+        self, tensors: Sequence[Tensor], what: str, ranks: Sequence[int] | None = None
+    ) -> None:
+        """Broadcasts `tensors` from the first of `ranks`, by default of all, if they differ."""
+        group = self._group
+        if ranks is not None:
+            if self._column is None:
+                peers = self.peers.subgroup(ranks, "column")
+                self._column = RankGroup.from_transport(ZmqTransport(peers))
+            group = self._column
         # Writes to `data` do not make autograd reject a backward pass that is in progress.
-        wait_broadcast(self._group, [tensor.data for tensor in tensors], MAX_TIMEOUT_S, what=what)
+        wait_broadcast(group, [tensor.data for tensor in tensors], MAX_TIMEOUT_S, what=what)
 
-    def wait_new_peers(self) -> Peers:
-        """Returns new connections to all ranks, whose traffic does not delay that of `peers`."""
+    def wait_new_peers(self, ranks: Sequence[int] | None) -> Peers:
+        """Returns new connections to `ranks` or else all, which do not delay those of `peers`."""
         messenger = self._create_messenger()
         contacts = self.wait_gathered("contacts", messenger.contact, Contact)
+        contacts = [contacts[rank] for rank in ranks] if ranks else contacts
         return Peers(messenger, contacts, "rounds", owns_messenger=True)
 
 

@@ -60,6 +60,8 @@ class Monitor:
         """Only a process that `is_speaker` prints."""
         self.totals = DdpStats()
         self.engine: Engine | None = None
+        self.is_sharded = False
+        """Whether lasgd has sharded a model within each machine."""
         self.notes: list[str] = []
         """The lines that have been printed, except the periodic lines."""
         self._nodes = nodes
@@ -70,6 +72,15 @@ class Monitor:
         self._wait_s = 0.0  # the mean wait of DDP in the iterations that were averaged
         self._ranks = [{"rank": node[0], "computed_s": 0.0, "waited_s": 0.0} for node in nodes]
         self._squares = [0.0] * len(nodes)  # of each node's excess over the others per iteration
+
+    @property
+    def baseline(self) -> str:
+        """The name of the exact training that averaging replaces."""
+        return "hybrid sharding" if self.is_sharded else "DDP"
+
+    def describe_wait(self, wait_s: float) -> str:
+        """Says that an exact iteration waits for `wait_s`."""
+        return f"{self.baseline} waits about {format_duration(wait_s)} in each iteration"
 
     def say(self, message: str) -> None:
         """Prints a line, unless it is the previous one."""
@@ -114,7 +125,7 @@ class Monitor:
     def stats(self) -> DdpStats:
         """Returns the current statistics, without communicating or synchronizing."""
         stats = replace(self.totals, ranks=self._ranks)
-        state = "exact DDP"
+        state = f"exact {self.baseline}"
         if engine := self.engine:
             stats.is_averaging = 1
             wire, stats.wire_bits, stats.staleness_steps, stats.distance = engine.describe_rounds()
@@ -137,7 +148,7 @@ class Monitor:
         if totals.saved_s:
             line += (
                 f" instead of about {format_duration(totals.elapsed_s + totals.saved_s)}, because "
-                f"DDP waits about {format_duration(self._wait_s)} in each iteration"
+                f"{self.describe_wait(self._wait_s)}"
             )
         if totals.averaged_steps:
             line += f". {totals.averaged_steps:,} were averaged in the background."

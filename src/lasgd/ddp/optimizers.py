@@ -5,6 +5,7 @@ A DDP wrapper is never given the optimizers, so they are searched among all obje
 
 from __future__ import annotations
 
+import functools
 import io
 import math
 import weakref
@@ -24,8 +25,10 @@ from torch.optim.optimizer import (
 
 from lasgd.common.errors import ConfigurationError
 from lasgd.common.torch_distributed import count_collectives, count_default_collectives
+from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.core.update_rule import families
 from lasgd.ddp.lockstep import LEAD, Resumed, Status
+from lasgd.ddp.patching import after_import
 from lasgd.ddp.unaveraged import ChangeWatch
 from lasgd.runtime.optimizer.override import has_known_step, has_torch_step
 from lasgd.runtime.optimizer.step_hooks import (
@@ -35,6 +38,7 @@ from lasgd.runtime.optimizer.step_hooks import (
     wrap_closure,
 )
 
+BUCKET_BYTES = 2**26
 WARM_UP_STEPS = 10
 MAX_PASSES_PER_STEP = 256
 """With more passes per optimizer step, the program probably updates its weights by hand."""
@@ -104,22 +108,23 @@ class OptimizerWatch:
             record.size = size
             record.is_wrapped = bool(select(self._parameters(), [optimizer]))
             self._has_changed |= record.is_wrapped
-        if record.is_wrapped and self.passes and not self._stepped_pass:
+        if not record.is_wrapped:  # such as the one that ZeRO steps within a step of ours
+            return None
+        if self.passes and not self._stepped_pass:
             steps = max((float(each.get("step", 0)) for each in _states(optimizer)), default=0.0)
             self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
-        if record.is_wrapped:
-            self._stepped_pass = record.stepped_pass = self.passes
-            record.first_pass = record.first_pass or self.passes
-            self._has_changed |= self.is_averaging and optimizer not in self.averaged
+        self._stepped_pass = record.stepped_pass = self.passes
+        record.first_pass = record.first_pass or self.passes
+        self._has_changed |= self.is_averaging and optimizer not in self.averaged
         self._rates.before_step(optimizer)
         return self._collectives.before_step(optimizer, args, kwargs)
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        self._rates.after_step()
-        self._collectives.after_step(optimizer)
-        self._steps += optimizer in self.averaged
-        record = self._records.get(optimizer)
-        if record and record.is_wrapped:
+        record = self._record(optimizer)
+        if record.is_wrapped:
+            self._rates.after_step()
+            self._collectives.after_step(optimizer)
+            self._steps += optimizer in self.averaged
             record.steps += 1
             self._on_step(record.steps)
 
@@ -227,22 +232,22 @@ class OptimizerWatch:
         self._watch = ChangeWatch(lambda: self._unstepped, ())
         self._changes.clear()
 
-    def wait_equalized(self, parameters: Sequence[Tensor]) -> None:
-        """Gives `parameters` their mean over all ranks, and clears their optimizer state.
+    def wait_equalized(self, parameters: Sequence[Tensor], grid: Any) -> None:
+        """Gives `parameters` their mean over all replicas, and clears their optimizer state.
 
         That state describes the gradients of one rank. With it, Adam's steps would be too short.
         Collective.
         """
-        wait_mean(parameters)
+        wait_mean(parameters, grid)
         stepped = [each for each, record in self._records.items() if record.stepped_pass]
         for optimizer in self._without_replaced(select(parameters, {*self.averaged, *stepped})):
             family = families.find_family(optimizer)
             # The state of Prodigy or of a schedule-free optimizer is more than moments.
-            is_kept = family is not None and family.momentum == "none"
+            is_kept = family is not None and family.momentum == "none" and not grid
             if not is_kept:
                 clear_state(optimizer)
                 self._rates.warm_up_steps[optimizer] = 0
-            if is_kept or (family is not None and not has_torch_step(optimizer)):
+            if is_kept or (family is not None and not has_torch_step(optimizer) and not grid):
                 _wait_copied(optimizer, parameters[0].device)
 
 
@@ -412,15 +417,40 @@ def _find_unknown(optimizers: Iterable[Optimizer]) -> str:
     return ""
 
 
-def wait_mean(tensors: Iterable[Tensor]) -> None:
-    """Replaces `tensors` with their mean over all ranks, in place. Collective."""
+def wait_mean(tensors: Iterable[Tensor], grid: Any = None, keeps_dtype: bool = False) -> None:
+    """Replaces `tensors` with their mean over all ranks or a `Grid`'s column, in place. Collective.
+
+    Unless it `keeps_dtype`, it sums in 32 bits, because 16 would change even equal replicas.
+    """
+    group = grid.column if grid else None
+    pieces = []
     for tensor in tensors:
-        # A sum in 16 bits would change even equal replicas.
-        dtype = torch.promote_types(tensor.dtype, torch.float32)
         # Writes to `data` do not make autograd reject a backward pass that is in progress.
-        share = tensor.data.to(dtype).contiguous() / dist.get_world_size()
-        dist.all_reduce(share)
-        tensor.data.copy_(share)
+        values = local_tensor(tensor).data
+        pieces += values.split(BUCKET_BYTES // values.itemsize) if values.dim() == 1 else [values]
+    for bucket in torch._utils._take_tensors(pieces, BUCKET_BYTES):
+        flat = torch.cat([piece.flatten() for piece in bucket])
+        dtype = flat.dtype if keeps_dtype else torch.promote_types(flat.dtype, torch.float32)
+        # Offloaded shards are on the host, where NCCL cannot reduce them.
+        flat = flat.to(grid.device if grid else flat.device, dtype)
+        dist.all_reduce(flat.div_(dist.get_world_size(group)), group=group)
+        for piece, mean in zip(bucket, flat.split([each.numel() for each in bucket]), strict=True):
+            piece.copy_(mean.view(piece.shape))
+
+
+@functools.cache
+def save_first_replica() -> None:
+    """Makes torch.distributed.checkpoint save the tensors of the first replica from now on.
+
+    By default it takes each tensor from any rank that has it, which would mix the replicas.
+    """
+    name = "dedup_save_to_lowest_rank"
+    # A planner may exist already, or be pickled for another process, which reads its `__dict__`.
+    always = property(lambda _: True, lambda planner, _: vars(planner).update({name: True}))
+    after_import(
+        "torch.distributed.checkpoint.default_planner",
+        lambda module: setattr(module.DefaultSavePlanner, name, always),
+    )
 
 
 def _wait_copied(optimizer: Optimizer, device: torch.device) -> None:

@@ -1,10 +1,11 @@
-"""Replaces `torch.nn.parallel.DistributedDataParallel` with lasgd's class.
+"""Replaces `DistributedDataParallel`, `fully_shard` and `deepspeed.initialize` with lasgd's.
 
-An import hook makes the replacement when the program imports PyTorch, also in child processes.
+An import hook makes each replacement when the program imports its module, also in child processes.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib.util
 import os
 import sys
@@ -13,6 +14,8 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+_is_installed = False
 
 
 def after_import(name: str, callback: Callable[[Any], object]) -> None:
@@ -64,15 +67,43 @@ def bootstrap_variables(module: str) -> dict[str, str]:
 
 
 def install() -> None:
-    """Replaces PyTorch's DistributedDataParallel once PyTorch has been imported.
+    """Makes each replacement once its module has been imported.
 
     PyTorch is not imported here, because the program may first set environment variables for it.
     """
-    after_import("torch", _replace)
+    global _is_installed
+    if _is_installed:  # `lasgd run` may start `-m lasgd.ddp`
+        return
+    _is_installed = True
+    after_import("torch", _replace_ddp)
+    after_import("torch.distributed.fsdp", _replace_fully_shard)
+    after_import("torch.distributed._composable.fsdp", _replace_fully_shard)
+    after_import("deepspeed", _replace_deepspeed)
 
 
-def _replace(torch: Any) -> None:
+def _replace_ddp(torch: Any) -> None:
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    from lasgd.ddp.modes import explain_step
     from lasgd.ddp.wrapper import DistributedDataParallel
 
     torch.nn.parallel.DistributedDataParallel = DistributedDataParallel
     torch.nn.parallel.distributed.DistributedDataParallel = DistributedDataParallel
+    register_optimizer_step_pre_hook(torch._disable_dynamo(explain_step))
+
+
+def _replace_fully_shard(module: Any) -> None:
+    # Many programs import FSDP without using it, so the rest of lasgd is imported only by a call.
+    @functools.wraps(module.fully_shard)
+    def fully_shard(*args: Any, **kwargs: Any) -> Any:
+        from lasgd.ddp import fsdp
+
+        return fsdp.fully_shard(*args, **kwargs)
+
+    module.fully_shard = fully_shard
+
+
+def _replace_deepspeed(deepspeed: Any) -> None:
+    from lasgd.ddp import zero
+
+    zero.install(deepspeed)

@@ -1,8 +1,4 @@
-"""Reduces the gradients of one wrapper, either over all ranks or within its node.
-
-No communication hook is registered until averaging begins, so the results are bit-identical to
-those of plain DDP until then.
-"""
+"""What the coordinator knows about one model, and how a DDP wrapper reduces its gradients."""
 
 from __future__ import annotations
 
@@ -16,9 +12,12 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.futures import Future
+from torch.utils.hooks import RemovableHandle
 
-from lasgd.common.devices import is_capturing
+from lasgd.common.devices import CPU, is_capturing
+from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.core.tensors.flat_layout import is_singular_vector
+from lasgd.ddp.handshake import Handshake
 from lasgd.ddp.unaveraged import read_buffer
 
 ROUND_S = 0.002
@@ -28,27 +27,71 @@ trial shows if it costs more (choice.py)."""
 
 
 class Reduction:
-    """The hooks of one wrapper. They refer to the wrapper weakly, so that it can be freed."""
+    """A model that is either exact or averaged. A subclass reports its passes to a coordinator."""
 
-    def __init__(self, wrapper: Any, mode: str, coordinator: Any):
-        """Reports the passes of `wrapper` to a `Coordinator`."""
+    grid: Any = None
+    """The `Grid` of a sharded model."""
+
+    def __init__(
+        self,
+        mode: str,
+        coordinator: Any,
+        handshake: Handshake,
+        module: nn.Module,
+        parameters: list[Tensor],
+    ):
         self.mode = mode
         self.coordinator = coordinator
-        self.node_group: Any = None
-        """The process group of this node while the coordinator averages this wrapper, else None."""
-        self.module: nn.Module = wrapper.module
-        self.parameters = [each for each in wrapper._module_parameters if each.requires_grad]
-        """The parameters whose gradients DDP reduces."""
-        tables = [each for each in self.module.modules() if getattr(each, "sparse", False) is True]
-        sparse = {parameter for table in tables for parameter in table.parameters()}
-        self.gradient_bytes = sum(each.nbytes for each in self.parameters if each not in sparse)
+        self.handshake = handshake
+        self.module = module
+        self.parameters = parameters
+        """The parameters or the shards whose gradients an exact pass reduces."""
+        self.compared: list[Tensor] = []
+        """The parameters whose gradients reveal unlike data, unless those are the averaged ones."""
+        self.device = parameters[0].device if parameters else CPU
+        self.is_averaged = False
+        self.has_drifted = False
+        """Whether the replicas have taken local steps since they were last made equal."""
+        self.expects_pass = False
+        own = list(map(local_tensor, parameters))
+        self.gradient_bytes = sum(each.nbytes for each in own)
         """The size of the dense gradients."""
-        on_cpu_bytes = sum(each.nbytes for each in self.parameters if each.is_cpu)
+        on_cpu_bytes = sum(each.nbytes for each in own if each.is_cpu)
         self.averaging_cost_s = ROUND_S + on_cpu_bytes / CPU_BYTES_PER_S
         self.first_forward_s: float | None = None
         """When the first forward pass began: None before it, and 0 after the first pass."""
         self.different_buffers: dict[str, tuple[nn.Module, str]] = {}
         """The buffers that are broadcast while averaging, each with its module and its key."""
+        self._handles: list[RemovableHandle] = []
+
+    def find_obstacle(self) -> str:
+        """Returns why this model cannot be averaged, or ""."""
+        return 'the mode is "exact"' if self.mode == "exact" else ""
+
+    def find_buffers(self) -> dict[str, tuple[nn.Module, str]]:
+        """Returns the buffers that the plain program keeps equal on all ranks."""
+        return {}
+
+    def remove_hooks(self) -> None:
+        """Stops observing the backward passes."""
+        self.expects_pass = False
+        while self._handles:
+            self._handles.pop().remove()
+
+
+class DdpReduction(Reduction):
+    """The hooks of one wrapper. They refer to the wrapper weakly, so that it can be freed.
+
+    No communication hook is registered until averaging begins, so the results are bit-identical to
+    those of plain DDP until then.
+    """
+
+    def __init__(self, wrapper: Any, mode: str, coordinator: Any, handshake: Handshake):
+        parameters = [each for each in wrapper._module_parameters if each.requires_grad]
+        super().__init__(mode, coordinator, handshake, wrapper.module, parameters)
+        tables = [each for each in self.module.modules() if getattr(each, "sparse", False) is True]
+        sparse = {parameter for table in tables for parameter in table.parameters()}
+        self.gradient_bytes = sum(each.nbytes for each in parameters if each not in sparse)
         self.shares_buffers = vars(wrapper).get("forward_sync_buffers")
         if self.shares_buffers is None:  # the attribute had another name before PyTorch 2.13
             self.shares_buffers = wrapper.broadcast_buffers
@@ -56,17 +99,20 @@ class Reduction:
         self._world = wrapper.process_group
         self._group = self._world  # the process group of the current pass
         hook = self._on_gradient
-        self._handles = [each.register_post_accumulate_grad_hook(hook) for each in self.parameters]
+        self._handles = [each.register_post_accumulate_grad_hook(hook) for each in parameters]
         self._is_in_pass = False
-        self.expects_pass = False
         self._has_hook = False
-        self._has_drifted = False
         self._bucket_sums: list[Tensor] = []
+
+    @property
+    def node_group(self) -> Any:
+        """The process group of this node while the coordinator averages this wrapper, else None."""
+        return self.coordinator.cluster.node_group if self.is_averaged else None
 
     def find_obstacle(self) -> str:
         """Returns why this wrapper cannot be averaged, or ""."""
-        if self.mode == "exact":
-            return 'the mode is "exact"'
+        if obstacle := super().find_obstacle():
+            return obstacle
         if self.wrapper._get_ddp_logging_data().get("comm_hook"):
             return "the program has registered a communication hook"
         if getattr(self.wrapper, "_use_python_reducer", False):
@@ -91,7 +137,7 @@ class Reduction:
         It communicates only where DDP would, because one rank may run a forward pass alone.
         """
         wrapper = self.wrapper
-        if torch.is_grad_enabled() and is_capturing(self.parameters[0].device):
+        if torch.is_grad_enabled() and is_capturing(self.device):
             self.coordinator.allow_capture()
             # Events that are recorded in a graph cannot be read, so this pass is not observed.
             self.expects_pass = self._is_in_pass = False
@@ -115,12 +161,6 @@ class Reduction:
             self.first_forward_s = time.perf_counter()
         return group
 
-    def remove_hooks(self) -> None:
-        """Stops observing the backward passes."""
-        self.expects_pass = False
-        while self._handles:
-            self._handles.pop().remove()
-
     def _on_gradient(self, parameter: Tensor) -> None:
         """Shows a gradient to the coordinator, before DDP sees it."""
         coordinator = self.coordinator
@@ -130,7 +170,7 @@ class Reduction:
             return
         coordinator.timer.watch_backward()
         if coordinator.gradients:
-            coordinator.gradients.add_gradient(parameter)
+            coordinator.gradients.add_gradient(parameter, parameter.grad)
 
     def _wait_pass(self) -> None:
         self.expects_pass = False
@@ -140,15 +180,14 @@ class Reduction:
         self._group = self.node_group or self._group
         if self.node_group and not self._has_hook:
             self._has_hook = True
-            dist._register_comm_hook(self.wrapper.reducer, self, Reduction._reduce)
+            dist._register_comm_hook(self.wrapper.reducer, self, DdpReduction._reduce)
 
     def _reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         if self._group is not self._world:
-            self._has_drifted = True
+            self.has_drifted = True
             if self.coordinator.has_scaler:
                 self._wait_overflow_shared(bucket)
-        elif self._has_drifted and bucket.is_last():  # all gradients have been computed
-            self._has_drifted = False
+        elif self.has_drifted and bucket.is_last():  # all gradients have been computed
             self.coordinator.wait_equalized(self)
         if self._group.size() == 1:
             return noop_hook(None, bucket)

@@ -6,22 +6,22 @@ import contextlib
 import multiprocessing.util
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.common.devices import is_out_of_memory
 from lasgd.common.errors import ConfigurationError, PeerError
 from lasgd.common.torch_distributed import group_timeout_s
 from lasgd.config import AveragingConfig
 from lasgd.core.update_rule.families import read_variable
 from lasgd.ddp.coordinator import Coordinator
 from lasgd.ddp.handshake import Handshake
-from lasgd.ddp.lockstep import Status
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
-from lasgd.ddp.reduction import Reduction
+from lasgd.ddp.reduction import DdpReduction
 
 MIN_TIMEOUT_S = 5.0
 NOT_CONNECTED = (
@@ -29,28 +29,40 @@ NOT_CONNECTED = (
     "NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME, and set LASGD_SECRET to the same value on all ranks "
     "or on none"
 )
+SHARDING_HINT = (
+    "the model was sharded within each machine. That needs more memory per GPU, and gives it other "
+    "meshes and ZeRO partitions than in the plain program. If this has caused the error, set "
+    "LASGD_DDP=off, which leaves the program as it is (docs/how-to/sharded.md)"
+)
 
 _coordinators: dict[Any, Coordinator] = {}
 """The coordinator of the default process group, by group, because a program may recreate it."""
 
 
-def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Reduction | None:
-    """Compares the ranks and gives them the weights of rank 0, as DDP's constructor does.
+def wait_connected(
+    handshake: Handshake, mode: str, tensors: Sequence[Tensor]
+) -> Coordinator | None:
+    """Compares the ranks and their `tensors`, and returns the coordinator of this process.
 
     Returns None if lasgd cannot connect the ranks. Raises ConfigurationError and PeerError.
     """
     # A misspelled variable is refused now, even if the run will stay exact.
     read_variable()
     config = AveragingConfig(lighthouse=None)
+    coordinator = _coordinators.get(dist.group.WORLD)
+    if coordinator:
+        coordinator.wait_wrapper()
+    handshake.wait_compared(mode, config.wire, tensors)
+    return coordinator or _wait_coordinator(handshake)
+
+
+def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> DdpReduction | None:
+    """Like `wait_connected`, but also gives all ranks the weights of rank 0, as DDP does."""
     tensors = list(wrapper._module_parameters)
     if arguments.get("broadcast_buffers") is not False:
         tensors += wrapper.modules_buffers
-    coordinator = _coordinators.get(dist.group.WORLD)
-    if coordinator:
-        coordinator.wait_reached(Status("wrapper"))
-    handshake = Handshake(wrapper)
-    handshake.wait_compared(mode, config.wire, tensors)
-    coordinator = coordinator or _wait_coordinator(handshake)
+    handshake = Handshake(wrapper.process_group, wrapper.device)
+    coordinator = wait_connected(handshake, mode, tensors)
 
     if coordinator and mode != "exact":
         coordinator.cluster.wait_node_group(wrapper.device)
@@ -61,14 +73,25 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Re
             coordinator.cluster.wait_broadcast(values, "the initial weights")
         else:
             wrapper._distributed_broadcast_coalesced(values, wrapper.broadcast_bucket_size)
-    return coordinator.add(wrapper, mode) if coordinator else None
+    if coordinator is None:
+        report(f"using exact DDP, because {NOT_CONNECTED}")
+        return None
+    reduction = DdpReduction(wrapper, mode, coordinator, handshake)
+    coordinator.add(wrapper, reduction)
+    return reduction
 
 
 def wait_ended() -> None:
     """Prints the summary and disconnects. Raises PeerError if other ranks are still training."""
     while _coordinators:
         _, coordinator = _coordinators.popitem()
-        coordinator.wait_closed(_describe_exit(coordinator.cluster.rank))
+        error = _find_exit_error()
+        monitor = coordinator.monitor
+        # Meshes and checkpoints that do not fit the shards fail before the training.
+        is_suspect = isinstance(error, Exception) and monitor.totals.steps == 0
+        if monitor.is_sharded and error and (is_suspect or is_out_of_memory(error)):
+            report(SHARDING_HINT)
+        coordinator.wait_closed(_describe_exit(coordinator.cluster.rank, error))
 
 
 def current_coordinator() -> Coordinator:
@@ -89,11 +112,14 @@ def stats() -> dict[str, float]:
     return {}
 
 
-def _describe_exit(rank: int) -> str:
-    """Describes the exception that ends the program, or returns ""."""
+def _find_exit_error() -> BaseException | None:
+    """Returns the exception that ends the program, if any."""
     error = sys.exception() or getattr(sys, "last_value", None)
-    if isinstance(error, SystemExit):  # with which a trainer may answer Ctrl-C
-        error = error.__context__
+    # A trainer may answer Ctrl-C with SystemExit.
+    return error.__context__ if isinstance(error, SystemExit) else error
+
+
+def _describe_exit(rank: int, error: BaseException | None) -> str:
     if isinstance(error, KeyboardInterrupt):
         return f"Ctrl-C has stopped rank {rank}"
     return f"rank {rank} has failed with {type(error).__name__}" if error else ""
@@ -105,7 +131,6 @@ def _wait_coordinator(handshake: Handshake) -> Coordinator | None:
     cluster = Cluster(handshake)
     if not cluster.is_connected:
         cluster.peers.leave()
-        report(f"using exact DDP, because {NOT_CONNECTED}")
         return None
     _coordinators[dist.group.WORLD] = Coordinator(cluster, timeout_s)
     # Unlike `atexit`, this also runs in a forked rank, and never in a fork of this process.

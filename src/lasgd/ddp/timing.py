@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch.autograd import Variable
 
-from lasgd.common.devices import Timestamp
+from lasgd.common.devices import Timestamp, has_streams, use_stream
 from lasgd.common.protocol import Seconds
 
 MAX_PASSES = 16
@@ -37,6 +37,7 @@ class IterationTimer:
         self._device = device
         self._previous = Timestamp(device)
         self._marks: list[Timestamp] = []  # the beginnings and ends of the waits, alternately
+        self._overlapping: Timestamp | None = None  # the end of the latest such block
         self._pending: deque[tuple[Timestamp, list[Timestamp], Kind]] = deque()
         self._backwards: set[int] = set()  # the calls that are being watched
         self._wrappers: list[int] = []  # of the passes of the current iteration
@@ -49,6 +50,20 @@ class IterationTimer:
         self._mark()
         yield
         self._mark()
+
+    @contextlib.contextmanager
+    def overlapping(self, training_stream: Any) -> Iterator[None]:
+        """Counts the block as waiting, unless a GPU overlaps it with further computation.
+
+        The block runs on another stream. Only the last of a series keeps `training_stream` waiting.
+        """
+        if has_streams(self._device) and self._marks[-1:] == [self._overlapping]:
+            del self._marks[-2:]
+        with use_stream(self._device, training_stream):
+            self._mark()
+        yield
+        self._mark()
+        self._overlapping = self._marks[-1]
 
     def watch_backward(self) -> None:
         """Counts the end of the current call of `backward` as waiting. Call it from a hook.

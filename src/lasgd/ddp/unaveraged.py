@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.common.devices import HostCopy
+from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.ddp.lockstep import Checksums, Collator, Status
 
 INTERVAL_PASSES = 8
@@ -73,6 +74,7 @@ def read_buffer(module: nn.Module, key: str) -> Tensor:
 
 
 def _sample(tensor: Tensor) -> Tensor:
+    tensor = local_tensor(tensor)
     # An odd stride does not keep hitting the same column.
     stride = tensor.numel() // MAX_ELEMENTS | 1
     return tensor.detach().flatten()[::stride].clone(memory_format=torch.contiguous_format)

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from lasgd.common.devices import HostCopy, to_device
 from lasgd.core.status.health import PersistenceTest
+from lasgd.core.tensors.dtensors import is_dtensor
 from lasgd.ddp.lockstep import Collator, Signs, Status
 
 ELEMENTS = 256
@@ -41,7 +42,7 @@ class GradientComparison:
         """Whether the gradients keep differing in the same direction. It is equal on all ranks."""
         self.alike_windows = 0
         """The latest windows in a row that have given no evidence of unlike data."""
-        self._candidates = {each: index for index, each in enumerate(parameters) if each.dim() > 1}
+        self._candidates = {each: index for index, each in enumerate(parameters)}
         self._parameter: Tensor | None = None
         self._latest: Tensor | None = None
         self._window: list[Tensor] = []
@@ -55,15 +56,14 @@ class GradientComparison:
         self._test = PersistenceTest()
         self.is_unlike = False
 
-    def add_gradient(self, parameter: Tensor) -> None:
-        """Samples a parameter's gradient, if it is the chosen one."""
-        gradient = parameter.grad
-        if gradient is None or gradient.is_sparse:
+    def add_gradient(self, parameter: Tensor, gradient: Tensor | None) -> None:
+        """Samples the whole `gradient` of a parameter, if that is the chosen one."""
+        if gradient is None or gradient.is_sparse or gradient.dim() < 2 or is_dtensor(gradient):
             return
         if self._parameter is None and parameter in self._candidates:
             self._parameter = parameter
-            chosen = random.Random(0).choices(range(parameter.numel()), k=ELEMENTS)
-            self._indices = to_device(torch.tensor(chosen), parameter.device)
+            chosen = random.Random(0).choices(range(gradient.numel()), k=ELEMENTS)
+            self._indices = to_device(torch.tensor(chosen), gradient.device)
         if parameter is self._parameter:
             self._latest = gradient.detach().take(self._indices).real.float()
 
@@ -71,7 +71,7 @@ class GradientComparison:
         """Counts an optimizer step that has followed a pass."""
         if self._parameter is not None and self._latest is not None:
             if is_averaged:  # the gradient is now that of the whole node, which has less noise
-                self.add_gradient(self._parameter)
+                self.add_gradient(self._parameter, self._parameter.grad)
             self._window.append(self._latest)
         self._latest = None
         self._steps += 1

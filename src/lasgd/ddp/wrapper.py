@@ -7,7 +7,6 @@ data loader. The rest of lasgd is therefore imported only by the constructor.
 from __future__ import annotations
 
 import inspect
-import os
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
@@ -15,13 +14,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 
-from lasgd.common.errors import ConfigurationError, unknown_name_error
+from lasgd.common.errors import ConfigurationError
+from lasgd.ddp import modes
 from lasgd.ddp.notices import report
 
 if TYPE_CHECKING:
-    from lasgd.ddp.reduction import Reduction
+    from lasgd.ddp.reduction import DdpReduction
 
-MODES = ("auto", "exact", "averaging")
 EXACT_ARGUMENTS = (
     "delay_all_reduce_named_params",
     "mixed_precision",
@@ -49,7 +48,8 @@ class DistributedDataParallel(_Base):
         module: The model. All further arguments of PyTorch's class keep their meaning.
         mode: "exact" or "averaging" forces that choice, and "auto" measures. The default is the
             environment variable LASGD_DDP, or else "auto". A program that cannot be averaged, such
-            as one with a sharded optimizer, stays exact in every mode.
+            as one with a sharded optimizer, stays exact in every mode. With "off", this is
+            PyTorch's class.
 
     Raises:
         ConfigurationError: There is no process group, or the ranks have different models, modes
@@ -58,31 +58,28 @@ class DistributedDataParallel(_Base):
             `backward()` may raise this error too.
     """
 
-    _reduction: Reduction | None = None
-    _is_in_use = False  # whether this process has created a wrapper
+    _reduction: DdpReduction | None = None
 
     def __init__(
         self,
         module: nn.Module,
         *args: Any,
-        mode: Literal["auto", "exact", "averaging"] | None = None,
+        mode: Literal["auto", "exact", "averaging", "off"] | None = None,
         **kwargs: Any,
     ):
-        chosen = mode or os.environ.get("LASGD_DDP") or "auto"
-        if chosen not in MODES:
-            raise unknown_name_error("mode (LASGD_DDP)", chosen, MODES)
+        chosen = modes.read_mode(mode)
         if not (dist.is_available() and dist.is_initialized()):
             raise ConfigurationError(
                 "DistributedDataParallel needs a process group. Start the program with a launcher "
                 "such as torchrun, and call torch.distributed.init_process_group first"
             )
-        DistributedDataParallel._is_in_use = True
+        modes.mark_explained()
         arguments = inspect.signature(TorchDDP).bind(module, *args, **kwargs).arguments
         if all(parameter.is_cpu for parameter in module.parameters()):
             # Programs pass their device even if it is a CPU, which PyTorch refuses.
             arguments.update(device_ids=None, output_device=None)
 
-        if reason := _reason_for_plain_ddp(arguments):
+        if reason := _reason_for_plain_ddp(chosen, arguments):
             TorchDDP.__init__(self, **arguments)
             if dist.get_rank() == 0:
                 report(f"using exact DDP, because {reason}")
@@ -122,8 +119,10 @@ class DistributedDataParallel(_Base):
         return {**super().__getstate__(), "_reduction": None}
 
 
-def _reason_for_plain_ddp(arguments: dict[str, Any]) -> str:
+def _reason_for_plain_ddp(mode: str, arguments: dict[str, Any]) -> str:
     """Returns why a wrapper with these arguments must be plain DDP, or ""."""
+    if mode == "off":
+        return modes.IS_OFF
     if dist.get_world_size() == 1:
         return "there is only one rank"
     ranks = arguments.get("process_group") or arguments.get("device_mesh")

@@ -1,8 +1,8 @@
 """The hooks that `lasgd run` installs in each Python process of a DDP program.
 
-They replace three public names of PyTorch: `DistributedDataParallel`, `init_process_group` and
-`get_backend`. They also check at the first optimizer step that the program is distributed, and
-record an uncaught exception for the launcher.
+Besides the replacements of `-m lasgd.ddp`, they replace `init_process_group` and `get_backend`.
+They also check at the first optimizer step that the program is distributed, and record an uncaught
+exception for the launcher.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.common.rank_state_file import announce_process
 from lasgd.communication.backend.rank_environment import Launch
 from lasgd.ddp import patching
-from lasgd.ddp.notices import report
 from lasgd.ddp.patching import after_import
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
 
@@ -39,10 +38,6 @@ NOT_DISTRIBUTED = (
     "the program takes an optimizer step without distributed training, so every rank would train "
     "its own model. Switch on its DistributedDataParallel mode, or call lasgd.attach in its loop "
     "and use `lasgd run --elastic`"
-)
-WITHOUT_DDP = (
-    "training without LASGD, because the program does not use DistributedDataParallel. Unless it "
-    "synchronizes the ranks itself, as FSDP and DeepSpeed do, each rank trains its own model"
 )
 
 
@@ -116,11 +111,6 @@ class _ProgramHooks:
             announce_process()
         elif RANK_PID not in os.environ:
             _refuse(self._launch, NOT_DISTRIBUTED)
-        elif _is_rank() and os.environ.get("LOCAL_RANK") == "0":
-            from lasgd.ddp.wrapper import DistributedDataParallel
-
-            if not DistributedDataParallel._is_in_use:
-                report(WITHOUT_DDP)
 
 
 def _is_rank() -> bool:

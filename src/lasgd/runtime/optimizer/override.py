@@ -21,7 +21,11 @@ from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.optimizer.clipping import ClippingMonitor
 from lasgd.runtime.optimizer.rare_gradients import GradientCounter
 from lasgd.runtime.optimizer.schedule_free import ScheduleFreeCorrection
-from lasgd.runtime.optimizer.step_hooks import register_step_hooks, wrap_closure
+from lasgd.runtime.optimizer.step_hooks import (
+    optimizer_parameters,
+    register_step_hooks,
+    wrap_closure,
+)
 
 MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
@@ -72,7 +76,11 @@ class HyperparameterOverride(RuntimeComponent):
         self._read_conditions = conditions
         self._outer_momentum = outer_momentum
         self._on_clipping = on_clipping
-        self._ids = {name: id(parameter) for name, parameter in (parameters or {}).items()}
+        # The model has the local shards of an optimizer's DTensors.
+        ids = {memory_key(each): id(each) for each in optimizer_parameters(optimizers)}
+        self._ids = {
+            name: ids.get(memory_key(each), id(each)) for name, each in (parameters or {}).items()
+        }
         self._local = {self._ids[name] for name in local if name in self._ids}
         self._bypassed_steps = 0
         self._gradients = GradientCounter()
@@ -293,8 +301,12 @@ def _read_rate(group: Hyperparameters) -> _Rate:
 
 
 def has_torch_step(optimizer: Optimizer) -> bool:
-    """Returns whether an optimizer is one of `torch.optim`, or inherits `step` from one."""
-    return type(optimizer).step.__module__.startswith("torch.optim")
+    """Returns whether an optimizer is one of `torch.optim`, or inherits `step` from one.
+
+    lasgd's own view of a ZeRO optimizer behaves like them.
+    """
+    is_view = getattr(optimizer, "is_view", False)
+    return is_view or type(optimizer).step.__module__.startswith("torch.optim")
 
 
 def has_known_step(optimizer: Optimizer) -> bool:

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.common.errors import ConfigurationError
+from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.phase import RunLifecycle
 from lasgd.runtime.optimizer.step_hooks import (
@@ -113,9 +114,10 @@ def _choose_parameter(optimizer: Optimizer) -> Tensor | None:
     """Returns a small, plain, real parameter that has a gradient, if there is one."""
     candidates = []
     for parameter in optimizer_parameters([optimizer]):
-        is_plain = type(parameter.data) is Tensor and not parameter.is_complex()
-        if is_plain and parameter.grad is not None:
-            candidates.append(parameter)
+        values = local_tensor(parameter)
+        is_plain = type(values.data) is Tensor and not values.is_complex()
+        if is_plain and values.numel() and parameter.grad is not None:
+            candidates.append(values)
 
     def preference(parameter: Tensor) -> tuple[int, bool, int]:
         # The parameters of the lowest precision are the most likely to have a master copy.

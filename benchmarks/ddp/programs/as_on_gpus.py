@@ -1,0 +1,33 @@
+"""Runs a program so that Accelerate and DeepSpeed shard it on CPUs, as they would on GPUs.
+
+as_on_gpus.py SCRIPT ARGUMENTS
+as_on_gpus.py -m MODULE ARGUMENTS
+"""
+
+import os
+import runpy
+import sys
+
+import torch
+from accelerate import DistributedType, PartialState
+
+from lasgd.ddp.patching import after_import
+
+
+def skip_shared_memory(deepspeed):
+    # DeepSpeed would compile this operator, which takes all ranks for those of one machine.
+    deepspeed.comm.torch.build_shm_op = lambda: None
+
+
+os.environ["DS_ACCELERATOR"] = "cpu"
+after_import("deepspeed", skip_shared_memory)
+if "WORLD_SIZE" in os.environ:
+    PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_GPU)
+    PartialState.set_device = lambda state: setattr(state, "device", torch.device("cpu"))
+
+if sys.argv[1] == "-m":
+    del sys.argv[:2]
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+else:
+    del sys.argv[0]
+    runpy.run_path(sys.argv[0], run_name="__main__")

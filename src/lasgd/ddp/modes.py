@@ -1,0 +1,59 @@
+"""The user's mode, and the messages for a program that lasgd leaves as it is.
+
+Like wrapper.py, it is imported along with PyTorch, so it imports no module that needs PyTorch.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import torch.distributed as dist
+
+from lasgd.common.errors import unknown_name_error
+from lasgd.ddp.notices import report
+
+MODES = ("auto", "exact", "averaging", "off")
+IS_OFF = 'the mode is "off"'
+NOT_DATA_PARALLEL = (
+    "the program does not use DistributedDataParallel, fully_shard or DeepSpeed. Unless it "
+    "synchronizes the ranks itself, as a pipeline does, each rank trains its own model"
+)
+
+_is_explained = False
+
+
+def read_mode(mode: str | None = None) -> str:
+    """Returns `mode`, or else LASGD_DDP. Raises ConfigurationError for an unknown mode."""
+    chosen = mode or os.environ.get("LASGD_DDP") or "auto"
+    if chosen not in MODES:
+        raise unknown_name_error("mode (LASGD_DDP)", chosen, MODES)
+    return chosen
+
+
+def mark_explained() -> None:
+    """Notes that another line tells the user how the program is synchronized."""
+    global _is_explained
+    _is_explained = True
+
+
+def report_unchanged(reason: str) -> None:
+    """Says once on each machine why nothing is averaged."""
+    if not _is_explained and os.environ.get("LOCAL_RANK", "0") == "0":
+        report(f"training without LASGD, because {reason}")
+    mark_explained()
+
+
+def explain_step(optimizer: Any, *_: Any) -> None:
+    """An optimizer hook that says why nothing is averaged, unless some line has said that."""
+    if _is_explained or not (dist.is_available() and dist.is_initialized()):
+        return
+    parameters = [each for group in optimizer.param_groups for each in group["params"]]
+    if dist.get_world_size() == 1:
+        mark_explained()
+    elif any(hasattr(each, "_fsdp_flattened") for each in parameters):
+        report_unchanged("the program uses FSDP1. Its successor fully_shard is averaged")
+    elif any(hasattr(each, "device_mesh") for each in parameters):
+        report_unchanged("the model is divided by tensor or expert parallelism")
+    else:
+        report_unchanged(NOT_DATA_PARALLEL)
