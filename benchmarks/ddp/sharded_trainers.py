@@ -42,7 +42,7 @@ HARDER = {"D = 100": ("lasgd", 100, 2), "four hosts": ("lasgd", 10, 4), "NAT": (
 """The method, the delay in steps, and the number of hosts."""
 HARDER_TRAINERS = ("fsdp", "zero3")
 SEEDS = (0, 1, 2)
-RATES = (2.5e-3, 5e-3, 1e-2, 2e-2)
+RATES = (6e-4, 1.25e-3, 2.5e-3, 5e-3)
 STEPS = 400
 TIMED_STEPS = 100
 PADDING_S = 0.1

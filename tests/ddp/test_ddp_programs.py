@@ -2,36 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-import os
 import re
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
 from lasgd.storage.run_folder.progress import read_state, read_status
+from program_runs import FAST, SLOW, TIMEOUT_S, Rank, run_program
 from simulated_devices import needs_simulated_device
 from two_hosts import two_hosts
-from warm_python import Python
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.smoke]
 
 PROGRAMS = str(Path(__file__).parents[1] / "support" / "ddp_programs.py")
-TIMEOUT_S = 240
-SLOW = "4e5"  # bytes per second, so that an all-reduce takes about ten steps
-FAST = "1e10"
-
-
-class Rank(NamedTuple):
-    code: int | None
-    output: str
-
-    @property
-    def result(self) -> dict:
-        assert self.code == 0, self.output
-        return json.loads(re.findall("RESULT (.*)", self.output)[0])
 
 
 @pytest.fixture
@@ -40,20 +23,7 @@ def run(tmp_path_factory):
 
     def run(name, link=SLOW, machines=(0, 1), awaited=None, **variables) -> list[Rank]:
         folder = tmp_path_factory.mktemp(name)
-        variables |= {"WORLD_SIZE": str(len(machines)), "INIT_METHOD": f"file://{folder}/store"}
-        variables |= {"LINK_BYTES_PER_S": link} if link else {"STEP_S": "0"}
-        variables |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-        command = ["-m", "lasgd.ddp", PROGRAMS, name] if link else [PROGRAMS, name]
-        with contextlib.ExitStack() as cleanup:
-            processes = []
-            for rank, machine in enumerate(machines):
-                own = os.environ | variables | {"RANK": str(rank), "GROUP_RANK": str(machine)}
-                processes.append(
-                    Python(*command, cwd=folder, environment=own, out=folder / str(rank))
-                )
-                cleanup.callback(processes[-1].close)
-            codes = [process.wait(TIMEOUT_S) for process in processes[:awaited]]
-        return [Rank(code, (folder / str(rank)).read_text()) for rank, code in enumerate(codes)]
+        return run_program(PROGRAMS, name, folder, link, machines, awaited, **variables)
 
     return run
 

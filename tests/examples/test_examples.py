@@ -132,16 +132,6 @@ def test_two_nodes_end_with_one_model(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.processes
-def test_a_sharded_model_is_saved_and_resumed(tmp_path):
-    four = (*TORCHRUN[:-1], "4", str(EXAMPLES / "sharded.py"), "--per-node", "2", "--out", "run")
-    assert "epoch 1 is done" in run_script(*four, "--epochs", "1", cwd=tmp_path)
-    output = run_script(*four, "--epochs", "2", cwd=tmp_path)
-    assert "epoch 1 is done" not in output and "epoch 2 is done" in output
-    assert float(output.rpartition("at the end: ")[2].partition("%")[0]) > 80
-
-
-@pytest.mark.slow
-@pytest.mark.processes
 def test_the_plain_scripts_train_in_one_process(tmp_path, images):
     plain = EXAMPLES / "plain"
     assert "epoch 1: " in run_script(str(plain / "digits.py"), "--epochs", "1", cwd=tmp_path)

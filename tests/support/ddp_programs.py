@@ -724,7 +724,7 @@ def with_waits_for_the_link(timer, kind, end_iteration=IterationTimer.end_iterat
     ]
 
 
-if __name__ == "__main__":
+def main(program):
     if os.environ.get("LINK_BYTES_PER_S", "real") != "real":
         Handshake.wait_cost = lambda handshake: link_cost()
         IterationTimer.end_iteration = with_waits_for_the_link
@@ -732,5 +732,9 @@ if __name__ == "__main__":
         "gloo", os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
     )
     torch.manual_seed(0)
-    print(f"RESULT {json.dumps(globals()[sys.argv[1]]())}", flush=True)
+    print(f"RESULT {json.dumps(program())}", flush=True)
     dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(globals()[sys.argv[1]])

@@ -31,7 +31,7 @@ process = psutil.Process()
 before_bytes = process.memory_info().rss
 
 cpu_s = 0.0
-for step in range(STEPS):
+for _ in range(STEPS):
     model(inputs + torch.randn_like(inputs)).square().mean().backward()
     # Gloo's threads are idle from here to the next forward pass, except for the rounds.
     begin_s = time.process_time()

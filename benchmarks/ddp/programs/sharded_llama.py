@@ -21,7 +21,7 @@ HELD_OUT = 512
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("trainer")
 parser.add_argument("--steps", type=int, default=400)
-parser.add_argument("--lr", type=float, default=5e-3)
+parser.add_argument("--lr", type=float, default=2.5e-3)
 parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--padding", type=float, default=0.0, help="a sleep in each forward pass")
 arguments = parser.parse_args()

@@ -17,6 +17,8 @@ from lasgd.runtime.run_plan import RunArguments
 
 WEIGHTINGS = ("samples", "shard")
 
+SHARDING_CLASSES = {"FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
+
 
 def check_arguments(arguments: RunArguments, is_elastic: bool) -> None:
     """Validates the arguments without contacting other ranks. Raises ConfigurationError."""
@@ -130,8 +132,10 @@ def _check_not_wrapped(name: str, module: nn.Module) -> None:
             f"{path}, in lasgd.attach and in your loop. On multi-GPU nodes, wrap it over the ranks "
             "of a node (docs/how-to/multi-gpu.md)"
         )
-    if kind == "FullyShardedDataParallel":  # by name, because importing it takes long
+    # They are known by name, because importing them takes long.
+    if {base.__name__ for base in type(module).__mro__} & SHARDING_CLASSES:
         raise ConfigurationError(
-            f"{path} is wrapped by {kind}, so that no rank holds all of it. lasgd needs the whole "
-            "model on every rank: leave the wrapper out"
+            f"{path} is sharded by {kind}, so that no rank holds all of it, as `attach` requires. "
+            "Remove `attach`, and use lasgd.fully_shard, or start an FSDP2 or DeepSpeed program "
+            "with `-m lasgd.ddp` (docs/how-to/sharded.md)"
         )

@@ -78,8 +78,7 @@ def attach(
 
     Args:
         model: The model, or a list or dict of models, updated in place between optimizer steps. On
-            multi-GPU nodes, wrap it with DDP or `fully_shard` over the ranks of one node
-            (docs/how-to/multi-gpu.md).
+            multi-GPU nodes, wrap it with DDP over the ranks of one node (docs/how-to/multi-gpu.md).
         optimizer: One optimizer or several. Any torch optimizer except LBFGS is supported.
         samples: The number of samples to train on, summed over all ranks. Pass either `samples` or
             `seconds`.

@@ -35,7 +35,7 @@ class FallbackSaver:
         self._run_state = runtime.run_state
         self._rendezvous = runtime.group.rendezvous
         self._is_member = runtime.role.is_member
-        self._model = runtime.role.whole
+        self._model = runtime.role.module
         self._rank = runtime.rank
         self._pid = os.getpid()
 

@@ -88,7 +88,7 @@ class RunOptions:
     elastic: Annotated[bool, _ELASTIC] = False
     """The script calls lasgd.attach. Machines may join and leave at any time."""
     within_node: Annotated[Literal["async", "sync"] | None, _ELASTIC] = None
-    """`sync` gives this machine's processes one group, for DDP or FSDP2. Implies --elastic."""
+    """`sync` gives this machine's processes one group, for DDP. Implies --elastic."""
     verbose: Annotated[bool, _ELASTIC] = False
     """Also print how the machines are averaged."""
     hosting: Annotated[LighthouseOptions, _FIRST_MACHINE] = field(default_factory=LighthouseOptions)

@@ -259,8 +259,9 @@ def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optim
     model = _combine(reductions, optimizers)
     try:
         check_optimizers(optimizers)
-        if _unwrap_shards(model) and (problem := _find_unsupported_shards(model, optimizers)):
+        if reductions[0].grid and (problem := _find_unsupported_shards(model, optimizers)):
             return problem
+        _unwrap_shards(model)
         FlatLayout(model, model.parameters())
     except ConfigurationError as error:
         return str(error)
@@ -268,7 +269,8 @@ def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optim
 
 
 def _find_unsupported_shards(model: Any, optimizers: Sequence[Optimizer]) -> str:
-    if model._ddp_params_and_buffers_to_ignore:  # each machine would clip their gradients its way
+    local = [model._parameters[name] for name in model._ddp_params_and_buffers_to_ignore]
+    if any(each.requires_grad for each in local):  # each machine would clip their gradients its way
         return "the optimizer also updates parameters that fully_shard does not manage"
     for optimizer in optimizers:
         if family_of(optimizer).momentum == "none" and not has_torch_step(optimizer):

@@ -64,21 +64,14 @@ class LinkShare:
     def update(self) -> None:
         """Adapts the limit to the link, and to the program's collectives so far."""
         n_bytes = (count_default_collectives() - self._earlier) * COLLECTIVE_BYTES
-        busy_s = max(0, n_bytes) * (self._ranks - 1) / self._bytes_per_s
+        busy_s = max(0, n_bytes) * (self._cluster.ring_size - 1) / self._bytes_per_s
         program_share = busy_s / (time.perf_counter() - self._begin_s)
         self._limit(min(MAX_SHARE, max(MIN_SHARE, MAX_DELAY / (MAX_DELAY + program_share))))
 
     @property
-    def _ranks(self) -> int:
-        # In lasgd's backend, only the leaders use the network.
-        if self._cluster.relay:
-            return len(self._cluster.nodes)
-        return self._columns * self._peers.world_size
-
-    @property
     def _bytes_per_s(self) -> float:
         # A ring all-reduce sends every byte almost twice.
-        return self._cluster.cost.bytes_per_s * 2 * (1 - 1 / self._ranks)
+        return self._cluster.cost.bytes_per_s * 2 * (1 - 1 / self._cluster.ring_size)
 
     def _limit(self, share: float) -> None:
         """Sets the limit, which takes a few milliseconds."""

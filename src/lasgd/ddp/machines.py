@@ -79,6 +79,11 @@ class Cluster:
         """Whether tensors should be sent as they are, and at any rate."""
         return self.cost.bytes_per_s > FAST_BYTES_PER_S and not self.relay
 
+    @property
+    def ring_size(self) -> int:
+        """The ranks that send in an all-reduce. In lasgd's backend, only the leaders do."""
+        return len(self.nodes) if self.relay else self.peers.world_size
+
     def describe_limit(self) -> list[str]:
         """Returns a sentence if lasgd's own backend is slower than the link."""
         if not (self.relay and self.cost.is_cpu_bound):

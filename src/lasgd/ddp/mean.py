@@ -10,7 +10,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lasgd.common.errors import ConfigurationError
 from lasgd.common.torch_distributed import has_default_group
+from lasgd.core.tensors.dtensors import is_dtensor
 from lasgd.ddp.optimizers import wait_mean
 from lasgd.ddp.wrapper import TorchDDP
 from lasgd.runtime.membership.broadcast import digest
@@ -29,6 +31,11 @@ def mean_model(model: nn.Module) -> nn.Module:
     model = getattr(model, "_orig_mod", model)  # a compiled copy would be compiled again
     if isinstance(model, TorchDDP):
         return mean_model(model.module)
+    if any(is_dtensor(each) or hasattr(each, "ds_tensor") for each in model.parameters()):
+        raise ConfigurationError(
+            "mean_model cannot copy a sharded model. Evaluate or save the model itself, which is "
+            "this machine's replica"
+        )
     # `deepcopy` refuses the results of a forward pass, such as those that `weight_norm` keeps.
     attributes = [value for module in model.modules() for value in vars(module).values()]
     memo = {id(each): each.detach().clone() for each in attributes if isinstance(each, Tensor)}

@@ -134,7 +134,10 @@ class ShardReduction(Reduction):
         super().__init__(modes.read_mode(), grid.coordinator, grid.handshake, proxy, shards)
         self.grid = grid
         self.device = grid.device
-        self.gradient_bytes *= grid.row.size()  # all columns share the link
+        # All columns share the link, which the ring over all ranks that was timed has used more.
+        cluster = grid.coordinator.cluster
+        share = (1 - 1 / len(grid.ranks)) / (1 - 1 / cluster.ring_size)
+        self.gradient_bytes = round(self.gradient_bytes * grid.row.size() * share)
         self.obstacle = ""
         """Why the adapter cannot let these shards be averaged."""
         self._comparison: Any = None

@@ -165,7 +165,7 @@ def _load(model: nn.Module, state: Mapping[str, Tensor]) -> None:
 def _deepcopy(model: nn.Module) -> nn.Module:
     try:
         return copy.deepcopy(model)
-    except (RuntimeError, TypeError, AssertionError) as error:  # fully_shard raises AssertionError
+    except (RuntimeError, TypeError) as error:
         raise ConfigurationError(
             f"the model cannot be copied ({error}). Load averaging.mean_weights() into a model "
             "that you have made in the same way, and evaluate that"

@@ -100,7 +100,7 @@ class RankWorkers:
         hooks = ReplicaHooks(
             on_recovery=lambda: self.sync.record_recovery(),
             on_apply=lambda fragment: self.sync.record_applied(fragment),
-            may_merge=lambda pending: self.sync.may_merge(pending),
+            may_merge=lambda: self.sync.may_merge(),
             tensors_in_use=tensors_in_use,
             on_mean=lambda views, get_mean: self._on_mean(views, get_mean),
             lr_scale=lambda: self.sync.conditions().lr_scale,
@@ -139,8 +139,6 @@ class RankWorkers:
         self.write_monitor = WriteMonitor(
             context,
             is_enabled=plan.algorithm.supports_fragments and plan.role.is_member,
-            # A copy changes whenever it is updated, so only its first state can be checked.
-            checks_steps=not plan.role.averages_a_copy,
         )
         if replica.sends_from_device:  # which it does if rounds may be compressed
             self.averager: Averager = CompressingAverager(plan.group, replica, context.run_state)
@@ -231,9 +229,7 @@ class RankWorkers:
             low_precision=plan.low_precision,
         )
         self.components.append(override)
-        self._replica.set_outer_momentum(
-            lambda averaged: override.outer_momentum_of(plan.role.trained_tensor(averaged))
-        )
+        self._replica.set_outer_momentum(override.outer_momentum_of)
 
     def _create_optimizer_probes(self) -> None:
         """Checks how each custom optimizer changes the parameters."""
@@ -289,7 +285,6 @@ class RankWorkers:
         """Prepares a local step whose gradient has been computed."""
         if devices.is_capturing(self._plan.layout.device):
             raise ConfigurationError(f"{self.context.lifecycle.where}: {CAPTURED_STEP}")
-        self.sync.wait_before_step()
         self.write_monitor.before_step()
         self.steps.gradient_done()
 

@@ -155,7 +155,6 @@ class CheckpointedRunFiles(RecordedRunFiles):
         self._newest = _wait_shared(plan.role, self._newest)
         if self._newest is not None:
             self._state.restore(self._newest, restores_model=True)
-            plan.role.wait_loaded()
 
     def wait_resumed(self, runtime: RankRuntime) -> ScriptState:
         """Restores the run's progress, starts saving checkpoints, and returns their objects."""

@@ -47,10 +47,6 @@ model = module = nn.Sequential(nn.Linear(6, 31), nn.BatchNorm1d(31), nn.ReLU(), 
 module[1].weight.requires_grad_(False)
 if kind == "ddp":
     model = DistributedDataParallel(module)
-elif kind == "fsdp":
-    from torch.distributed.fsdp import fully_shard
-
-    fully_shard(module)
 optimizer = torch.optim.AdamW([p for p in module.parameters() if p.requires_grad], lr=0.01)
 config = lasgd.AveragingConfig(checkpoint_every_s=1.0)
 averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=8, run="run", config=config)

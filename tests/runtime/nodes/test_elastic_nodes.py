@@ -28,70 +28,6 @@ SCRIPT, SIZE, TIMEOUT_S = str(Path(__file__).with_name("node_script.py")), 1001,
 BATCH_SIZE = 8
 
 
-COUNTING = """
-import torch, torch.distributed as dist, lasgd
-from torch.distributed.fsdp import fully_shard
-
-dist.init_process_group("gloo")
-model = torch.nn.Sequential(*(torch.nn.Linear(3, 3) for _ in range(3)))
-model.forward = lambda: sum(parameter.sum() for parameter in model.parameters())
-for parameter in model.parameters():
-    parameter.detach().zero_()
-optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=1.0)
-config, steps = lasgd.AveragingConfig(fragments=4, wire="fp32"), 0
-with lasgd.attach(
-    model, optimizer, samples=200, batch_size=1, adapt_steps=False, config=config
-) as averaging:
-    while not averaging.finished:
-        model().backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        steps += 1
-        assert all((parameter.to_local() == -steps).all() for parameter in model.parameters())
-        if steps == 60:
-            means = [mean.full_tensor() for mean in averaging.mean_weights().values()]
-            assert all(((-steps <= mean) & (mean < 0)).all() for mean in means), means
-    assert averaging.rank or averaging.runtime.counters.staleness.merges > 4
-parameters = list(model.parameters())
-assert all((parameter.to_local() <= -95).all() for parameter in parameters), parameters
-dist.destroy_process_group()
-"""
-"""Every step subtracts 1 from every weight. As the only member, the node gets corrections of zero.
-"""
-
-
-WRITING = """
-import torch, torch.distributed as dist, lasgd
-from torch.distributed.fsdp import fully_shard
-
-dist.init_process_group("gloo")
-model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(4)))
-for parameter in model.parameters():
-    parameter.detach().fill_(1.0)
-optimizer = torch.optim.SGD(fully_shard(model).parameters(), lr=0.0, momentum=0.9)
-config = lasgd.AveragingConfig(algorithm_settings={"outer_momentum": 0.8})
-with lasgd.attach(model, optimizer, seconds=100, batch_size=1, config=config) as averaging:
-    assert averaging.runtime.algorithm.outer_momentum
-    state, written_round = averaging.runtime.loop_state, None
-    while not averaging.finished:
-        model(torch.ones(4)).sum().backward()
-        optimizer.step()
-        if written_round is None and state.round > 10:
-            assert not state.writes.are_recurring
-            written_round = state.round
-            for parameter in model.parameters():
-                parameter.data.to_local().mul_(1 + dist.get_rank())
-        if written_round and state.round > written_round + 30:
-            averaging.stop(final_average=True)
-shards = torch.cat([parameter.to_local().flatten() for parameter in model.parameters()])
-assert (shards == 1 + dist.get_rank()).all(), shards
-dist.destroy_process_group()
-"""
-"""Only the follower's shards change, once. Outer momentum would multiply that change by five."""
-
-INLINE_SCRIPTS = {"counting": COUNTING, "writing": WRITING}
-
-
 class Machine:
     """The ranks of one machine, with the environment that `torchrun --standalone` gives them."""
 
@@ -108,8 +44,6 @@ class Machine:
         environment |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(size))
         self._log = folder / f"{port}.log"
         arguments = (SCRIPT, kind, str(samples))
-        if kind in INLINE_SCRIPTS:
-            arguments = ("-c", INLINE_SCRIPTS[kind])
         self.ranks = [
             Python(
                 *arguments, cwd=folder, environment=environment | {"RANK": str(rank)}, out=self._log
@@ -181,16 +115,15 @@ def new_run(tmp_path):
         yield start_run
 
 
-@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
-def test_a_node_dies_with_one_of_its_ranks_joins_again_and_all_end_identical(new_run, kind):
+def test_a_node_dies_with_one_of_its_ranks_joins_again_and_all_end_identical(new_run):
     start = new_run(members=2)
-    first, other = start("a", kind, 2), start("b", "plain" if kind == "ddp" else kind, 1)
+    first, other = start("a", "ddp", 2), start("b", "plain", 1)
     first.wait_steps(30, members=2)
     first.ranks[1].signal(signal.SIGKILL)
     assert first.ranks[0].wait(TIMEOUT_S) == 1
     other.wait_steps(5, members=1)
 
-    second = start("a", kind, 2)
+    second = start("a", "ddp", 2)
     second.wait_steps(30, members=2)
     (second.folder / "finish").touch()
     for machine in (second, other):
@@ -208,19 +141,18 @@ def test_a_node_dies_with_one_of_its_ranks_joins_again_and_all_end_identical(new
     assert len(set(first.only("random") + second.only("random") + other.only("random"))) == 5
 
 
-@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sample(
-    new_run, tmp_path, kind
+    new_run, tmp_path
 ):
     epochs = 2
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "preempt").touch()
-    first = new_run(members=1, samples=epochs * SIZE)("a", kind, 2)
+    first = new_run(members=1, samples=epochs * SIZE)("a", "ddp", 2)
     first.wait_succeeded()
     first.assert_synchronous()
 
     (tmp_path / "a" / "preempt").unlink()
-    second = new_run(members=1, samples=epochs * SIZE)("a", kind, 3)
+    second = new_run(members=1, samples=epochs * SIZE)("a", "ddp", 3)
     second.wait_succeeded()
     second.assert_synchronous()
     assert all(0 < progress < 1 for progress in second.only("progress"))
@@ -236,11 +168,3 @@ def test_a_node_leaves_on_one_sigterm_and_resumes_with_more_ranks_at_the_next_sa
         "an epoch's last step is padded to two samples on each of three ranks"
     )
     assert (second.folder / "run" / "model.safetensors").exists()
-
-
-def test_a_write_to_a_sharded_model_is_not_amplified(new_run):
-    new_run(members=1)("a", "writing", 2).wait_succeeded()
-
-
-def test_a_sharded_node_loses_no_local_step_to_its_leaders_copy(new_run):
-    new_run(members=1)("a", "counting", 2).wait_succeeded()

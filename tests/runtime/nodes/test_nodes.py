@@ -41,7 +41,7 @@ def digest(tensors) -> str:
     return hashlib.sha256(b"".join(t.detach().numpy().tobytes() for t in tensors)).hexdigest()
 
 
-def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
+def train(rank: int, port: int, folder: str, wire: str) -> None:
     """One of four ranks, of which the first holds NaN for a while.
 
     Notes what its model was after every local step.
@@ -62,14 +62,8 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
     dist.init_process_group("gloo")
     mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("nodes", "ranks"))["ranks"]
     torch.manual_seed(rank // 2)  # nodes begin with different models, and attach makes them equal
-    norm = nn.LayerNorm if kind == "sharded, without buffers" else nn.BatchNorm1d
-    model = nn.Sequential(nn.Linear(6, 32), norm(32), nn.ReLU(), nn.Linear(32, 1))
-    if kind == "whole":
-        model = DistributedDataParallel(model, device_mesh=mesh)
-    else:
-        from torch.distributed.fsdp import fully_shard  # which takes a second
-
-        fully_shard(model, mesh=mesh)
+    model = nn.Sequential(nn.Linear(6, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Linear(32, 1))
+    model = DistributedDataParallel(model, device_mesh=mesh)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     config = lasgd.AveragingConfig(fragments=FRAGMENTS, wire=wire)
     averaging = lasgd.attach(model, optimizer, samples=4 * 8 * STEPS, batch_size=8, config=config)
@@ -86,20 +80,13 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
         if rank == 0 and len(after) == UNHEALTHY_STEP:
             with torch.no_grad():
                 next(iter(model.parameters())).fill_(torch.nan)
-        after.append(digest(model.parameters()) if kind == "whole" else "")
+        after.append(digest(model.parameters()))
     averaging.runtime.wait_end()
-    own = [getattr(p, "_local_tensor", p) for p in model.parameters()]
     incidents = averaging.runtime.run_state.membership.health_incidents
     told = {
         "after": after,
-        "end": digest(own),
-        "mean": digest(
-            [
-                getattr(t, "_local_tensor", t)
-                for t in averaging.mean_weights().values()
-                if t.is_floating_point()
-            ]
-        ),
+        "end": digest(model.parameters()),
+        "mean": digest(t for t in averaging.mean_weights().values() if t.is_floating_point()),
         "samples": averaging.runtime.run_state.samples,
         "members": averaging.runtime.group.members,
         "sent": averaging.runtime.bytes_sent,
@@ -118,10 +105,10 @@ def train(rank: int, port: int, folder: str, kind: str, wire: str) -> None:
     dist.destroy_process_group()
 
 
-def run(folder: Path, kind: str, wire: str = "auto") -> list[dict]:
+def run(folder: Path, wire: str = "auto") -> list[dict]:
     port = free_port()
     ranks = [
-        server.Process(target=train, args=(r, port, str(folder), kind, wire), daemon=True)
+        server.Process(target=train, args=(r, port, str(folder), wire), daemon=True)
         for r in range(4)
     ]
     for rank in ranks:
@@ -135,7 +122,7 @@ def run(folder: Path, kind: str, wire: str = "auto") -> list[dict]:
 @pytest.mark.slow
 @pytest.mark.smoke
 def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at_the_end(tmp_path):
-    told = run(tmp_path, "whole")
+    told = run(tmp_path)
     assert_they_learnt_although_one_held_nan(told)
     for one, other in (told[:2], told[2:]):
         differs = [
@@ -156,21 +143,8 @@ def test_ranks_of_a_node_have_the_same_model_after_every_step_and_all_have_it_at
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["sharded", "sharded, without buffers"])
-def test_a_sharded_node_is_one_member_and_recovers_as_a_whole(tmp_path, kind):
-    told = run(tmp_path, kind)
-    assert_they_learnt_although_one_held_nan(told)
-    assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]
-    assert told[0]["end"] != told[1]["end"]
-    assert [rank["members"] for rank in told] == [[0, 2]] * 4
-    # A busy machine can add a reset for divergence, while the cleared momentum builds up again.
-    assert told[0]["unhealthy"][0] == 0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["whole", "sharded"])
-def test_nodes_learn_and_end_identical_with_sparse_rounds_over_gloo(tmp_path, kind):
-    told = run(tmp_path, kind, "sparse")
+def test_nodes_learn_and_end_identical_with_sparse_rounds_over_gloo(tmp_path):
+    told = run(tmp_path, "sparse")
     assert_they_learnt_although_one_held_nan(told)
     assert told[0]["uses_latest_mean"] and told[2]["uses_latest_mean"]
     assert [rank["end"] for rank in told[:2]] == [rank["end"] for rank in told[2:]]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -23,7 +23,7 @@ class ReplicaHooks:
     """Called after a diverged model has been overwritten with the other ranks' mean."""
     on_apply: Callable[[ModelFragment], None] = lambda fragment: None
     """Called for each fragment whose correction is applied to the model."""
-    may_merge: Callable[[Iterable[ModelFragment]], bool] = lambda pending: True
+    may_merge: Callable[[], bool] = lambda: True
     """Returns whether the pending corrections may be applied now. Otherwise they are deferred."""
     tensors_in_use: Callable[[], TensorTest | None] = lambda: None
     """Returns a predicate that selects the tensors that a backward pass may still need, or None if

@@ -404,15 +404,12 @@ class Replica:
             return False
         if self.writes.has_written_while_rejoining:  # the next snapshot starts another recovery
             return False
-        return self.hooks.may_merge(self.store.pending)
+        return self.hooks.may_merge()
 
     # 4. Hand over
 
-    def hand_over(self, has_changed: bool = False) -> None:
-        """Copies the fragments that are sent next, after `merge`. It never blocks or allocates.
-
-        `has_changed` means that the model has changed since an earlier call in this step.
-        """
+    def hand_over(self) -> None:
+        """Copies the fragments that are sent next, after `merge`. It never blocks or allocates."""
         store = self.store
         if not store.uses_copies or store.is_frozen:
             return
@@ -429,7 +426,7 @@ class Replica:
                 count = schedule.fragments_imminent(self.counters)
                 current_since = 0
             due = [store.states[index] for index in self.cycle.upcoming(count)]
-            self._copy(each for each in due if has_changed or not each.has_copy(current_since))
+            self._copy(each for each in due if not each.has_copy(current_since))
         finally:
             store.lock.release()
 

@@ -415,7 +415,7 @@ class FlatLayout:
                     values = values.clone()
                 slot = averaged.get(key)
                 if vector is not None and slot is not None and not slot.is_local:
-                    local_tensor(values).copy_(slot.view_in(vector))
+                    values.copy_(slot.view_in(vector))
                 copies[key] = values
             state[name] = copies[key]
         return state
@@ -528,8 +528,8 @@ def _check_parameters(parameters: list[_ModelTensor]) -> None:
         if type(tensor.data) is not Tensor:
             raise ConfigurationError(
                 f"parameter {name!r} is a {type(tensor.data).__name__}, but lasgd averages plain "
-                "tensors. Every rank must hold the whole model, or fully_shard must shard it over "
-                "the ranks of one node (docs/how-to/multi-gpu.md)"
+                "tensors. `attach` needs the whole model on every rank. For a sharded model, use "
+                "lasgd.fully_shard in place of `attach` (docs/how-to/sharded.md)"
             )
 
 

@@ -11,7 +11,6 @@ import logging
 import torch
 from torch import Tensor
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.model.external_writes import WINDOW_STEPS
 from lasgd.core.model.write_detector import WriteDetector
 from lasgd.core.tensors.flat_layout import Section, TensorSlot
@@ -21,15 +20,11 @@ from lasgd.runtime.engine.rank_context import RankContext
 class WriteMonitor:
     """Checks for external writes before each optimizer step, and accepts the values after it."""
 
-    def __init__(self, context: RankContext, is_enabled: bool, checks_steps: bool):
-        """Creates a monitor, which does nothing unless `is_enabled` is set.
-
-        Without `checks_steps`, it checks only before the first step.
-        """
+    def __init__(self, context: RankContext, is_enabled: bool):
+        """Creates a monitor, which does nothing unless `is_enabled` is set."""
         self._context = context
         self._replica = context.replica
         self._writes = context.replica.writes
-        self._checks_steps = checks_steps
         self._steps = 0
         self._has_warned_of_recurrence = False
         # A CPU copy of the run's model, which exists from `continue_run` to the first step.
@@ -58,8 +53,6 @@ class WriteMonitor:
         self.check()
         if self._steps == 1:
             self._replica.renew_copies()  # the script may have loaded weights since the start
-        if not self._checks_steps:
-            self._detector = None
 
     def step_done(self) -> None:
         """Accepts the model's values at the end of a step boundary."""
@@ -77,7 +70,7 @@ class WriteMonitor:
 
     def changed_parameters(self) -> list[str]:
         """Returns the watched parameters changed since the latest step. Synchronizes the GPU."""
-        if self._detector is None or not self._checks_steps:
+        if self._detector is None:
             return []
         changed = self._detector.wait_changed()
         return [slot.name for slot in changed if slot.section is not Section.BUFFER]
@@ -101,14 +94,6 @@ class WriteMonitor:
         self._run_weights = None
         if run_weights is None or not (written := self._find_initial_writes()):
             return
-        message = (
-            f"{self._context.lifecycle.where}: the script has overwritten {written[0]!r} after "
-            "this rank had joined or resumed the run"
-        )
-        if not self._checks_steps:  # the replica holds only a copy of the model
-            raise ConfigurationError(
-                f"{message}, which would roll the run back. Load weights before lasgd.attach"
-            )
         slots, weights = run_weights
         for slot in slots:
             slot.values().copy_(weights[slot.begin : slot.end].view(slot.shape))
@@ -116,8 +101,9 @@ class WriteMonitor:
             self._replica.hooks.on_apply(fragment)
         self.accept()
         logging.getLogger("lasgd").warning(
-            f"{message}. The run's weights have been restored. Load initial weights before "
-            "lasgd.attach"
+            f"{self._context.lifecycle.where}: the script has overwritten {written[0]!r} after "
+            "this rank had joined or resumed the run. The run's weights have been restored. Load "
+            "initial weights before lasgd.attach"
         )
 
     def _find_initial_writes(self) -> list[str]:

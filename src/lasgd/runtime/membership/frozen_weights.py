@@ -222,7 +222,7 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._checked = len(optimizer_parameters(optimizers))
         self._initial = {id(parameter): parameter for parameter in model.parameters()}
         self._frozen = replica.layout.frozen
-        if not extends:  # the layout may be that of a copy of the model
+        if not extends:  # a follower's layout has only a placeholder
             self._frozen = {
                 name: parameter
                 for name, parameter in model.named_parameters()

@@ -1,7 +1,7 @@
 """The role of a rank, which is alone or one of the synchronous ranks of a multi-GPU node.
 
                 local rank 0   local rank 1
-    node 0      rank 0         rank 1          a row trains with DDP or fully_shard
+    node 0      rank 0         rank 1          a row trains with DDP
     node 1      rank 2
 
 A node takes part in the run as one member. `wait_role` (role_selection.py) chooses one of three
@@ -18,5 +18,5 @@ docs/design/0029-elastic-nodes.md.
     role_selection   `NodeLeader`, `NodeFollower` and `wait_role`
     step_sync        the status exchange between the ranks of a node
     local_group      the connection between the ranks of a node
-    weight_copies    copies weights between a node's leader and its followers
+    weight_copies    copies weights from a node's leader to its followers
 """

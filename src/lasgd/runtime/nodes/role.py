@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -40,8 +40,8 @@ class LoopSync(RuntimeComponent):
         context = self._context
         return context.run_state.conditions(context.counters, len(context.replica.fragments))
 
-    def may_merge(self, pending: Iterable[ModelFragment]) -> bool:
-        """Returns whether the corrections of these fragments may be applied now."""
+    def may_merge(self) -> bool:
+        """Returns whether the pending corrections may be applied now."""
         return True
 
     def record_applied(self, fragment: ModelFragment) -> None:
@@ -57,9 +57,6 @@ class LoopSync(RuntimeComponent):
 
     def wait_attached(self) -> None:
         """Gives all ranks of the node the initial model and state."""
-
-    def wait_before_step(self) -> None:
-        """Prepares an optimizer step."""
 
     def wait_synchronized(self) -> None:
         """Exchanges the status with the other ranks of the node, outside of a step boundary."""
@@ -86,8 +83,6 @@ class Role:
     """Whether this rank takes part in rounds."""
     is_alone = True
     """Whether the rank may change its model, its layout and its gradients without other ranks."""
-    averages_a_copy = False
-    """Whether `averaged` is a copy that is updated from the trained model only when needed."""
     batch_split: BatchSplit | None = None
     """How the ranks of a node divide the batches that they draw as one member."""
 
@@ -98,8 +93,6 @@ class Role:
         """The model without its DDP wrapper."""
         self.averaged = model
         """The module whose tensors this rank sends."""
-        self.whole = model
-        """The module that this rank saves."""
 
     # While attaching
 
@@ -121,9 +114,6 @@ class Role:
         """Returns the JSON-serializable `value` of local rank 0."""
         return value
 
-    def wait_loaded(self) -> None:
-        """Updates `averaged` after all ranks have loaded a checkpoint into `module`."""
-
     def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
         """Returns the object that synchronizes the training loop with the results of rounds."""
         return LoopSync(context, reset_optimizers)
@@ -138,10 +128,6 @@ class Role:
         """Returns the index of this process among all processes, and the number of processes."""
         index = members.index(group.rank) if group.rank in members else 0
         return index, len(members)
-
-    def trained_tensor(self, averaged: Tensor) -> Tensor:
-        """Returns the tensor of `module` that corresponds to a tensor of the averaged module."""
-        return averaged
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects from the other ranks of the node, whose errors quote `reason`."""

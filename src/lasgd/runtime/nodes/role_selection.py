@@ -1,17 +1,17 @@
 """The leader and follower roles on a multi-GPU node, and the choice of a rank's role.
 
-`wait_role` chooses the role from the way in which the model is wrapped or sharded.
+`wait_role` chooses the role from the way in which the model is wrapped.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.algorithms.registry import Algorithm
@@ -22,7 +22,6 @@ from lasgd.communication.rendezvous.torchrun import is_single_host, single_rank,
 from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.communication.transport.peers import Peers
 from lasgd.config import AveragingConfig
-from lasgd.core.tensors.dtensors import is_dtensor
 from lasgd.runtime.data.shared_samples import BatchSplit
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.nodes.local_group import MultiGpuNode
@@ -43,9 +42,7 @@ class NodeRank(Role):
         self.node = node
         self.weights = weights
         self.module = node.module
-        self.whole = weights.whole
-        self.averaged = weights.whole
-        self.averages_a_copy = weights.is_sharded
+        self.averaged = node.module
         self.batch_split = BatchSplit(node.local_rank, len(node.ranks), node.wait_first)
         self._is_elastic = bool(config.lighthouse)
 
@@ -74,10 +71,6 @@ class NodeRank(Role):
         """Returns the JSON-serializable `value` of local rank 0."""
         return self.node.wait_first(topic, value)
 
-    def wait_loaded(self) -> None:
-        """Updates the leader's copy of a sharded model."""
-        self.weights.wait_collected()
-
     def rank_in(self, group: RankGroup) -> int:
         """Returns the rank of this process. The run identifies a node by its leader's rank."""
         return self.node.rank
@@ -90,10 +83,6 @@ class NodeRank(Role):
         index, count = super().data_shard(group, members)
         size = len(self.node.ranks)
         return index * size + self.node.local_rank, count * size
-
-    def trained_tensor(self, averaged: Tensor) -> Tensor:
-        """Returns the tensor of `module` that corresponds to a tensor of the leader's copy."""
-        return self.weights.originals.get(id(averaged), averaged)
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects from the other ranks of the node, whose errors quote `reason`."""
@@ -155,23 +144,14 @@ class NodeFollower(NodeRank):
         return FollowerSync(context, reset_optimizers, self.node, self.weights)
 
 
-class _Wrapping(NamedTuple):
-    """How a model is trained synchronously, with DDP or fully_shard."""
-
-    module: nn.Module
-    process_group: dist.ProcessGroup
-    is_sharded: bool
-    has_mesh: bool
-
-
 def wait_role(model: nn.Module, config: AveragingConfig) -> Role:
     """Returns this rank's role. Collective if `model` spans a node. Raises ConfigurationError."""
-    wrapping = _find_wrapping(model)
-    if wrapping is None or not _is_node(wrapping, config):
+    wrapper: Any = getattr(model, "_orig_mod", model)  # unwraps torch.compile
+    is_wrapped = isinstance(wrapper, DistributedDataParallel) and wrapper.process_group is not None
+    if not is_wrapped or not _is_node(wrapper, config):
         return Role(model)
-    module, process_group, is_sharded, _ = wrapping
     world = wait_peers(config.start_timeout_s)
-    return wait_node_role(model, module, process_group, world, config, is_sharded)
+    return wait_node_role(model, wrapper.module, wrapper.process_group, world, config)
 
 
 def wait_node_role(
@@ -180,38 +160,22 @@ def wait_node_role(
     process_group: dist.ProcessGroup,
     world: Peers,
     config: AveragingConfig,
-    is_sharded: bool = False,
 ) -> Role:
     """Returns the role of a rank in the node of `process_group`. Collective over `world`."""
     node = MultiGpuNode(module, process_group, world, config.start_timeout_s)
-    weights = NodeWeights(module, process_group, is_sharded)
+    weights = NodeWeights(module, process_group)
     if node.local_rank == 0:
         return NodeLeader(model, node, config, weights)
     return NodeFollower(model, node, config, weights)
 
 
-def _find_wrapping(model: Any) -> _Wrapping | None:
-    model = getattr(model, "_orig_mod", model)  # unwraps torch.compile
-    if isinstance(model, DistributedDataParallel):
-        if model.process_group is None:
-            return None
-        has_mesh = hasattr(model, "device_mesh")
-        return _Wrapping(model.module, model.process_group, is_sharded=False, has_mesh=has_mesh)
-    if not isinstance(model, nn.Module):  # the validation of the model reports it
-        return None
-    mesh = _mesh_of(model)
-    if mesh is None:
-        return None
-    return _Wrapping(model, mesh.get_group(), is_sharded=True, has_mesh=True)
-
-
-def _is_node(wrapping: _Wrapping, config: AveragingConfig) -> bool:
+def _is_node(wrapper: Any, config: AveragingConfig) -> bool:
     """Returns False for a wrapper over all ranks of a static run, which lasgd should replace."""
     world_size = dist.get_world_size()
-    if config.lighthouse or dist.get_world_size(wrapping.process_group) != world_size:
+    if config.lighthouse or dist.get_world_size(wrapper.process_group) != world_size:
         return True
     # A script that was written for several nodes should also run on a single one.
-    if not (wrapping.has_mesh and is_single_host(world_size)):
+    if not (hasattr(wrapper, "device_mesh") and is_single_host(world_size)):
         return False
     if dist.get_rank() == 0:
         logging.getLogger("lasgd").warning(
@@ -220,27 +184,3 @@ def _is_node(wrapping: _Wrapping, config: AveragingConfig) -> bool:
             "averages between them"
         )
     return True
-
-
-def _mesh_of(model: nn.Module) -> Any:
-    """Returns the device mesh of a sharded model, or None.
-
-    Raises ConfigurationError unless all parameters share a single 1-D mesh.
-    """
-    meshes = {}
-    for parameter in model.parameters():
-        mesh = getattr(parameter, "device_mesh", None)
-        if mesh is not None:
-            meshes[id(mesh)] = mesh
-    if not meshes:
-        return None
-    mesh = next(iter(meshes.values()))
-    has_unsharded = not all(map(is_dtensor, model.parameters()))
-    if len(meshes) > 1 or mesh.ndim > 1 or has_unsharded:
-        raise ConfigurationError(
-            "the model is sharded in several ways. Shard all of it, with fully_shard(model, "
-            "mesh=...) on the root module, over the ranks of one node, such as "
-            "mesh=init_device_mesh(device, (nodes, ranks), mesh_dim_names=('nodes', "
-            "'ranks'))['ranks']"
-        )
-    return mesh

@@ -16,7 +16,6 @@ from torch import Tensor
 from lasgd.common.devices import HostCopies
 from lasgd.common.errors import ConfigurationError
 from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.tensors.dtensors import unsharded
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.training_loop import RankRuntime
 from lasgd.storage.checkpoint.file_format import Contents, write_checkpoint
@@ -31,10 +30,7 @@ WRITE_TIMEOUT_S = 600.0
 
 
 class CheckpointSaver(RuntimeComponent):
-    """Saves checkpoints between the iterations of the training loop, and at its end.
-
-    The ranks of a node see the same progress, so they gather a sharded state at the same step.
-    """
+    """Saves checkpoints between the iterations of the training loop, and at its end."""
 
     def __init__(
         self,
@@ -114,12 +110,10 @@ class CheckpointSaver(RuntimeComponent):
     def _try_saving(self) -> bool:
         """Starts writing if this rank leads its folder. Returns False if it cannot do so now."""
         runtime = self._runtime
+        if not runtime.role.is_member or not self._leads_folder():
+            return True
         is_writing = self._writer is not None and self._writer.is_alive()
         is_ready = runtime.replica.is_healthy and not is_writing
-        own_decision = [self._leads_folder(), is_ready]
-        leads_folder, is_ready = runtime.role.wait_first("a checkpoint", own_decision)
-        if not leads_folder:
-            return True
         if is_ready:
             try:
                 self._start_writing()
@@ -135,14 +129,11 @@ class CheckpointSaver(RuntimeComponent):
         tensors: dict[str, Tensor] = {}
 
         def add_tensor(name: str, tensor: Tensor) -> None:
-            whole = unsharded(tensor)  # which the followers of a node must call too
             if name in tensors:
                 raise ConfigurationError(f"two tensors would have the name {name}")
-            tensors[name] = copies.add(whole) if runtime.role.is_member else tensor
+            tensors[name] = copies.add(tensor)
 
         states = state.encode(add_tensor)
-        if not runtime.role.is_member:
-            return
         samples, position = runtime.loop.position()
         if runtime.algorithm.averages_gradients:
             # The ranks report a step with the next one, but the model has their gradients already.
@@ -161,7 +152,7 @@ class CheckpointSaver(RuntimeComponent):
         )
         # Other tensors, such as an attention mask, may hold infinity on purpose.
         layout = runtime.replica.layout
-        averaged = {f"model/{key}" for key in layout.names(runtime.role.whole)}
+        averaged = {f"model/{key}" for key in layout.names(runtime.role.module)}
         trained = [name for name in tensors if name in averaged or name.startswith("optimizer")]
 
         def write() -> None:

@@ -13,7 +13,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lasgd.common.errors import ConfigurationError, escape_controls
-from lasgd.core.tensors.dtensors import is_dtensor, sharded_like
 from lasgd.runtime.run_plan import RunPlan
 from lasgd.storage.checkpoint.file_format import AddTensor, Checkpoint, Contents, encode_state
 
@@ -24,7 +23,7 @@ _REMEDY = "Resume with the original script, or start a new run in another folder
 class ScriptState:
     """The model, the optimizers and the registered objects of one rank, by name.
 
-    Only the training thread uses it. With `fully_shard`, restoring is collective over the node.
+    Only the training thread uses it.
     """
 
     def __init__(self, plan: RunPlan, warn: Callable[[str], None]):
@@ -196,10 +195,8 @@ def _state_of(name: str, value: Any) -> Any:
 def _load_module(module: nn.Module, state: Mapping[str, Any]) -> None:
     # The module's own state dict has the versions of its layers, without which some cannot load.
     loaded = module.state_dict()
-    own = dict(loaded)
     loaded.clear()
-    for key, value in state.items():
-        loaded[key] = sharded_like(own[key], value) if is_dtensor(own.get(key)) else value
+    loaded.update(state)
     module.load_state_dict(loaded)
 
 
@@ -223,11 +220,10 @@ def _load_optimizer(optimizer: Optimizer, state: Mapping[str, Any], is_extended:
 
 def _copy_like(parameter: Tensor, value: Any) -> Any:
     """Returns a copy of a value in an optimizer's state, in the layout of its `parameter`."""
-    if isinstance(value, Tensor) and value.shape == parameter.shape:
-        if is_dtensor(parameter):
-            return sharded_like(parameter, value).clone()
-        if not parameter.is_contiguous():  # fused kernels need equal strides, as in channels_last
-            return torch.empty_like(parameter, dtype=value.dtype).copy_(value)
+    has_its_shape = isinstance(value, Tensor) and value.shape == parameter.shape
+    # Fused kernels need equal strides, as in channels_last.
+    if has_its_shape and not parameter.is_contiguous():
+        return torch.empty_like(parameter, dtype=value.dtype).copy_(value)
     return copy.deepcopy(value)
 
 

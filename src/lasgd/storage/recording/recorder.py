@@ -285,7 +285,7 @@ class Recorder(ProgressRecorder):
         with self._write_lock:
             if record.status == "finished":
                 try:
-                    save_model(self.folder, runtime.role.whole.state_dict())
+                    save_model(self.folder, runtime.role.module.state_dict())
                 except LasgdError as error:
                     self.warn(str(error))
                     record.status = "failed"

@@ -1,0 +1,278 @@
+"""FSDP2 and DeepSpeed programs get their own result through `-m lasgd.ddp`, or a clear message."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from program_runs import FAST, SLOW, Rank, run_program
+
+pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
+needs_deepspeed = pytest.mark.skipif(
+    not importlib.util.find_spec("deepspeed"), reason="DeepSpeed is not installed"
+)
+smoke = pytest.mark.smoke
+
+PROGRAMS = Path(__file__).parents[1] / "support" / "sharded_programs.py"
+FIRST_LINE = "lasgd: each machine holds one replica of the model, sharded over its 2 ranks"
+FALLBACK = "continuing as exact hybrid sharding"
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Runs a program on two machines of two ranks. A `link` of None means the plain program."""
+
+    def run(name, link=SLOW, machines=(0, 0, 1, 1), **variables) -> list[Rank]:
+        return run_program(PROGRAMS, name, tmp_path, link, machines, **variables)
+
+    return run
+
+
+def assert_as_good(own: dict, plain: dict) -> None:
+    assert own["loss"] < 1.08 * plain["loss"]
+
+
+def assert_replicas_equal(ranks: list[Rank]) -> None:
+    assert len({rank.result["digest"] for rank in ranks}) == 1
+
+
+# FSDP2
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("fsdp", marks=smoke),
+        "own_mesh_and_options",
+        "accumulation_and_recomputation",
+        "adapters",
+        "skipping_rank",
+    ],
+)
+def test_every_rank_averages_its_shards_and_the_model_is_as_good_as_the_plain_one(run, name):
+    # The simulated waits are too short for the steps of the other programs.
+    ranks = run(name, LASGD_DDP="auto" if name == "fsdp" else "averaging")
+    assert_as_good(ranks[0].result, run(name, None)[0].result)
+    assert ranks[0].output.startswith(FIRST_LINE) and "exact" not in ranks[0].output
+    assert all(rank.result["averaged"] > 60 and rank.result["sent"] for rank in ranks)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param("accumulation_and_recomputation", marks=smoke),
+        "own_mesh_and_options",
+        "meta_device_and_own_seeds",
+        "adapters",
+    ],
+)
+def test_on_a_fast_link_the_replicas_stay_equal_and_have_the_plain_loss(run, name):
+    ranks = run(name, FAST, STEPS="30")
+    assert_replicas_equal(ranks)
+    assert ranks[0].result["averaged"] == 0 and "weights of the ranks differ" not in ranks[0].output
+    if "own_seeds" not in name:  # which draws other weights for other shards
+        tolerance = 1e-2 if "options" in name else 1e-4  # bf16
+        plain = run(name, None, STEPS="30")[0].result
+        assert ranks[0].result["loss"] == pytest.approx(plain["loss"], rel=tolerance)
+
+
+def test_the_changed_line_needs_no_launcher_and_a_machine_may_have_one_rank(run):
+    first, _ = run("changed_line", None, (0, 1), LASGD_DDP="averaging")
+    assert first.result["averaged"] == 150 and "on its only rank" in first.output
+
+
+def test_a_divisor_of_the_gradients_refers_to_all_ranks(run):
+    own, plain = (run("summed_gradients", link)[0].result["norm"] for link in (FAST, None))
+    assert own == pytest.approx(plain, rel=1e-5)
+
+
+def test_the_programs_own_hook_is_called_after_an_exact_all_reduce(run):
+    ranks = run("own_hook")
+    assert_replicas_equal(ranks)
+    assert ranks[0].result["calls"] == 30 and "set_all_reduce_hook" in ranks[0].output
+
+
+def test_all_machines_skip_a_step_in_which_one_overflows(run):
+    ranks = run("one_machine_overflows")
+    assert {rank.result["scale"] for rank in ranks} == {2.0**15} and ranks[0].result["averaged"]
+
+
+@smoke
+def test_a_fallback_within_an_accumulation_leaves_the_replicas_equal(run):
+    ranks = run("skipping_machine")
+    assert FALLBACK in ranks[0].output and "keep skipping" in ranks[0].output
+    assert_replicas_equal(ranks)
+
+
+def test_a_failure_in_the_rounds_of_any_column_is_noticed_by_all_ranks(run):
+    first = run("failing_column")[0]
+    assert FALLBACK in first.output and "averaging has stopped" in first.output
+    assert first.result["averaged"] > 100
+
+
+def test_unlike_data_ends_the_averaging(run):
+    ranks = run("unlike_data")
+    assert "the ranks have unlike data" in ranks[0].output
+    assert_replicas_equal(ranks)
+
+
+def test_a_killed_rank_ends_all_ranks(run):
+    ranks = run("killed")
+    assert [rank.code for rank in ranks] == [1, 1, 1, -signal.SIGKILL]
+    assert "rank 2 has failed" in ranks[0].output
+
+
+def test_running_out_of_memory_names_the_switch_that_leaves_the_program_as_it_is(run):
+    assert "has caused the error, set LASGD_DDP=off" in run("out_of_memory")[0].output
+    first = run("fsdp", STEPS="5", LASGD_DDP="off")[0]
+    assert first.result == run("fsdp", None, STEPS="5")[0].result
+
+
+@pytest.mark.parametrize(
+    ("name", "machines", "reason"),
+    [
+        pytest.param("fsdp", (0, 0, 1), "different numbers of ranks (2, 1)", marks=smoke),
+        ("fsdp", (0, 0), "all ranks are on one machine"),
+        ("tensor_parallel", (0, 1), "tensor or expert parallelism"),
+        ("part_of_the_ranks", (0, 0, 1, 1), "spans only 2 of the 4 ranks"),
+        pytest.param("zero_pipeline", (0, 1), "is a pipeline", marks=needs_deepspeed),
+    ],
+)
+def test_another_program_runs_unchanged_and_says_why(run, name, machines, reason):
+    first = run(name, SLOW, machines, STEPS="3")[0]
+    assert first.output.count("training without LASGD") == 1 and reason in first.output
+    assert first.result == run(name, None, machines, STEPS="3")[0].result
+
+
+def test_attach_refuses_a_sharded_model_and_points_to_fully_shard(run):
+    assert "use lasgd.fully_shard" in run("attached", None, (0,))[0].output
+
+
+# DeepSpeed
+
+
+@needs_deepspeed
+def test_zero_is_averaged_with_every_stage_precision_and_kind_of_initialization(run):
+    ranks = run("zero_variants")
+    assert "exact" not in ranks[0].output
+    averaged = 0
+    for name, plain in run("zero_variants", None)[0].result.items():
+        for rank in (0, 3):
+            own = ranks[rank].result[name]
+            assert_as_good(own, plain)
+            assert (own["samples"], own["skipped"]) == (plain["samples"], plain["skipped"]), name
+        assert own["averaged"] > averaged + 130, name
+        averaged = own["averaged"]
+    rows = [row for rank in ranks for row in rank.result["zero.Init"]["rows"]]
+    assert sorted(rows) == list(range(4 * 48))
+
+
+@smoke
+@needs_deepspeed
+def test_exact_zero_has_equal_replicas_and_the_plain_loss(run):
+    ranks = run("zero_variants", LASGD_DDP="exact", STEPS="10", STEP_S="0")
+    for name, plain in run("zero_variants", None, STEPS="10")[0].result.items():
+        assert len({rank.result[name]["digest"] for rank in ranks}) == 1, name
+        # Offloaded gradients are clipped by the mean of the machines' norms.
+        tolerance = 2e-2 if "16" in name or "offloaded" in name else 1e-4
+        assert ranks[0].result[name]["loss"] == pytest.approx(plain["loss"], rel=tolerance), name
+
+
+@needs_deepspeed
+@pytest.mark.skipif(not shutil.which("c++"), reason="DeepSpeed needs a compiler for its optimizers")
+def test_deepspeeds_own_optimizers_are_adapted(run):
+    plain = run("zero_own_adam", None)[0].result
+    first = run("zero_own_adam")[0]
+    for name, own in first.result.items():
+        assert_as_good(own, plain[name])
+        assert f"steps {name} with lr x" in first.output
+
+
+@needs_deepspeed
+def test_zero_is_left_untouched_on_a_fast_link(run):
+    first = run("zero2", FAST, STEPS="5")[0]
+    assert "the link is fast" in first.output
+    assert first.result == run("zero2", None, STEPS="5")[0].result
+
+
+@smoke
+@needs_deepspeed
+def test_zero_falls_back_to_equal_replicas_on_unlike_data(run):
+    ranks = run("zero_unlike_data")
+    assert FALLBACK in ranks[0].output
+    assert_replicas_equal(ranks)
+
+
+# Checkpoints
+
+
+def read_checkpoint(name: str, folder: Path) -> dict:
+    if name == "zero_checkpoint":
+        command = [sys.executable, folder / "zero_to_fp32.py", folder, folder.parent, "--tag=half"]
+        subprocess.run(command, check=True, capture_output=True, timeout=120)
+        return {"model": torch.load(folder.parent / "pytorch_model.bin")}
+    from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+    dcp_to_torch_save(folder, folder.parent / "whole.pt")
+    state = torch.load(folder.parent / "whole.pt")
+    moments = {name: own["exp_avg"] for name, own in state["optimizer"]["state"].items()}
+    return {"model": state["model"], "moments": moments}
+
+
+@pytest.mark.parametrize(
+    ("name", "stage", "folder"),
+    [
+        ("fsdp_checkpoint", "", "saved0"),
+        pytest.param("fsdp_checkpoint", "", "saved{machine}", marks=smoke),
+        pytest.param("zero_checkpoint", "2", "saved0", marks=needs_deepspeed),
+        pytest.param("zero_checkpoint", "3", "saved{machine}", marks=needs_deepspeed),
+    ],
+)
+def test_a_checkpoint_holds_the_first_machines_replica_and_a_killed_run_resumes(
+    run, tmp_path, name, stage, folder
+):
+    run = functools.partial(run, name, STAGE=stage, FOLDER=folder)
+    assert {rank.code for rank in run()} == {-signal.SIGKILL}
+    first, other = (torch.load(tmp_path / f"state-{rank}.pt") for rank in (0, 2))
+    torch.testing.assert_close(read_checkpoint(name, tmp_path / "saved0"), first, rtol=0, atol=0)
+    assert not torch.equal(first["model"]["0.weight"], other["model"]["0.weight"])
+
+    shutil.rmtree(tmp_path / "saved1", ignore_errors=True)
+    shutil.copytree(tmp_path / "saved0", tmp_path / "saved1")
+    resumed = run()[0].result
+    assert 60 < resumed["averaged"] <= 75
+    assert_as_good(resumed, run(None, FOLDER="absent", IS_UNINTERRUPTED="1")[0].result)
+
+
+@pytest.mark.parametrize(("saving", "loading"), [(SLOW, None), (None, SLOW)])
+def test_the_plain_program_loads_our_fsdp_checkpoint_and_the_reverse(run, saving, loading):
+    run = functools.partial(run, "fsdp_checkpoint", FOLDER="saved")
+    run(saving)
+    assert_as_good(run(loading)[0].result, run(None, FOLDER="no", IS_UNINTERRUPTED="1")[0].result)
+
+
+@needs_deepspeed
+@pytest.mark.parametrize(("saving", "loading", "stage"), [(SLOW, None, "2"), (None, SLOW, "3")])
+def test_a_zero_checkpoint_moves_between_the_plain_program_and_ours_as_a_universal_one(
+    run, tmp_path, saving, loading, stage
+):
+    run = functools.partial(run, "zero_checkpoint", FOLDER="saved", STAGE=stage)
+    run(saving)
+    refused = run(loading)[0]
+    assert refused.code == 1 and "ds_to_universal" in refused.output
+    assert not loading or "If this has caused the error, set LASGD_DDP=off" in refused.output
+
+    command = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal"]
+    command += ["--input_folder=saved/half", "--output_folder=universal/half"]
+    command.append("--inject_missing_state")
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
+    resumed = run(loading, FOLDER="universal", IS_UNIVERSAL="1")[0].result
+    assert_as_good(resumed, run(None, FOLDER="no", IS_UNINTERRUPTED="1")[0].result)
