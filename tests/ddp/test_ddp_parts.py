@@ -114,7 +114,9 @@ def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
     now_s = sent_bytes = 0.0
     monkeypatch.setattr("lasgd.ddp.link_share.time.perf_counter", lambda: now_s)
     monkeypatch.setattr("lasgd.ddp.link_share.limit_sending_rate", lambda *_: None)
-    cluster = SimpleNamespace(is_fast=False, relay="", nodes=[[0], [1]], cost=AllReduceCost(0, 1e5))
+    cluster = SimpleNamespace(
+        is_fast=False, ring_size=2, nodes=[[0], [1]], cost=AllReduceCost(0, 1e5)
+    )
     messenger = SimpleNamespace(max_relayed_bytes_per_s=0.0)
     share = LinkShare(cluster, SimpleNamespace(contacts=[], world_size=2, messenger=messenger))
     answers, limited_steps = [], 0

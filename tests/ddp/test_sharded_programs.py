@@ -169,7 +169,7 @@ def test_zero_is_averaged_with_every_stage_precision_and_kind_of_initialization(
             own = ranks[rank].result[name]
             assert_as_good(own, plain)
             assert (own["samples"], own["skipped"]) == (plain["samples"], plain["skipped"]), name
-        assert own["averaged"] > averaged + 130, name
+        assert own["averaged"] > averaged + 120, name  # a new model is measured for some steps
         averaged = own["averaged"]
     rows = [row for rank in ranks for row in rank.result["zero.Init"]["rows"]]
     assert sorted(rows) == list(range(4 * 48))

@@ -66,7 +66,8 @@ def train(model, steps=STEPS, backward=None, may_step=lambda step: True):
 @torch.no_grad()
 def result(model, dtype=torch.float32):
     x, y = batch(2000, torch.Generator().manual_seed(1))
-    outputs = model.eval()(x.to(dtype)).float()
+    model.eval()
+    outputs = model(x.to(dtype)).float()
     stats = lasgd.stats()
     return {
         "loss": cross_entropy(outputs, y).item(),
@@ -292,7 +293,7 @@ def import_deepspeed():
     os.environ["DS_ACCELERATOR"] = "cpu"
     import deepspeed
 
-    deepspeed.comm.torch.build_shm_op = lambda: None  # which would be compiled
+    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None  # which would be compiled
     deepspeed.get_accelerator().is_fp16_supported = lambda: True
     deepspeed.init_distributed("gloo")
     return deepspeed
@@ -417,7 +418,7 @@ def zero_checkpoint():
         wait_killed(
             {"model": {name: read(each) for name, each in engine.module.named_parameters()}}
         )
-    return train_zero(engine.train())
+    return train_zero(engine)
 
 
 if __name__ == "__main__":

@@ -14,9 +14,9 @@ from accelerate import DistributedType, PartialState
 from lasgd.ddp.patching import after_import
 
 
-def skip_shared_memory(deepspeed):
+def skip_shared_memory(_):
     # DeepSpeed would compile this operator, which takes all ranks for those of one machine.
-    deepspeed.comm.torch.build_shm_op = lambda: None
+    sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None
 
 
 os.environ["DS_ACCELERATOR"] = "cpu"
