@@ -49,6 +49,7 @@ BLOCKS = {
     "ddp_speeds": ddp_blocks.speeds,
     "ddp_trainers": ddp_blocks.trainers,
     "devices": ddp_blocks.devices,
+    "sharded": ddp_blocks.sharded,
     "families": rule_blocks.families,
     "faults": user_blocks.faults,
     "host_cost": user_blocks.host_cost,

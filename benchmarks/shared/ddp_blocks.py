@@ -152,3 +152,18 @@ def devices(results: Mapping[str, Result]) -> str:
                 value = f"{format_value(bar['value'])}{bar['unit']}"
                 rows.append([bar["what"], value if bar["holds"] else f"**{value}**", bar["bar"]])
     return table(rows)
+
+
+def sharded(results: Mapping[str, Result]) -> str:
+    """Tabulates the efficiency and the speed of FSDP2 and DeepSpeed programs."""
+    bars = {bar["what"]: bar for bar in results["ddp_sharded"]["bars"]}
+
+    def cell(bar: Mapping) -> str:
+        low, high = bar.get("among") or (0, 0)
+        value = f"{bar['value']:.2f}" if bar["holds"] else f"**{bar['value']:.2f}**"
+        return value if low == high else f"{value} ({low:.2f} to {high:.2f})"
+
+    rows = [["trainer, link", "statistical efficiency", "speed"]]
+    for name in (what.removesuffix(": speed") for what in bars if what.endswith(": speed")):
+        rows.append([name, cell(bars[f"{name}: efficiency"]), cell(bars[f"{name}: speed"])])
+    return table(rows)

@@ -219,7 +219,7 @@ def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -
     names = {}
     for index, reduction in enumerate(reductions):
         suffix = f" of wrapper {index}" if index else ""
-        current_names = {each: name for name, each in reduction.module.named_parameters()}
+        current_names: Any = {each: name for name, each in reduction.module.named_parameters()}
         for position, parameter in enumerate(reduction.parameters):
             names[parameter] = current_names.get(parameter, str(position)) + suffix
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch._utils import _take_tensors
 from torch.optim import Optimizer
 from torch.optim.optimizer import (
     register_optimizer_step_post_hook,
@@ -428,7 +429,7 @@ def wait_mean(tensors: Iterable[Tensor], grid: Any = None, keeps_dtype: bool = F
         # Writes to `data` do not make autograd reject a backward pass that is in progress.
         values = local_tensor(tensor).data
         pieces += values.split(BUCKET_BYTES // values.itemsize) if values.dim() == 1 else [values]
-    for bucket in torch._utils._take_tensors(pieces, BUCKET_BYTES):
+    for bucket in _take_tensors(pieces, BUCKET_BYTES):
         flat = torch.cat([piece.flatten() for piece in bucket])
         dtype = flat.dtype if keeps_dtype else torch.promote_types(flat.dtype, torch.float32)
         # Offloaded shards are on the host, where NCCL cannot reduce them.

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.common.errors import ConfigurationError
@@ -306,7 +306,7 @@ class _PartitionState(dict):
                 state[key] = value.zero_() if isinstance(value, Tensor) else value and 0
 
 
-def _read_partitions(zero: Any) -> Sequence[Sequence[nn.Parameter]]:
+def _read_partitions(zero: Any) -> Sequence[Sequence[Any]]:
     """Returns the flat master weights of each parameter group."""
     groups = zero.optimizer.param_groups
     if not hasattr(zero, "sub_group_to_group_id"):  # stages 1 and 2

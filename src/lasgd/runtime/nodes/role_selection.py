@@ -147,11 +147,11 @@ class NodeFollower(NodeRank):
 def wait_role(model: nn.Module, config: AveragingConfig) -> Role:
     """Returns this rank's role. Collective if `model` spans a node. Raises ConfigurationError."""
     wrapper: Any = getattr(model, "_orig_mod", model)  # unwraps torch.compile
-    is_wrapped = isinstance(wrapper, DistributedDataParallel) and wrapper.process_group is not None
-    if not is_wrapped or not _is_node(wrapper, config):
+    group = wrapper.process_group if isinstance(wrapper, DistributedDataParallel) else None
+    if group is None or not _is_node(wrapper, config):
         return Role(model)
     world = wait_peers(config.start_timeout_s)
-    return wait_node_role(model, wrapper.module, wrapper.process_group, world, config)
+    return wait_node_role(model, wrapper.module, group, world, config)
 
 
 def wait_node_role(
