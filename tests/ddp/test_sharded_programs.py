@@ -89,8 +89,9 @@ def test_the_changed_line_needs_no_launcher_and_a_machine_may_have_one_rank(run)
     assert first.result["averaged"] == 150 and "on its only rank" in first.output
 
 
-def test_a_divisor_of_the_gradients_refers_to_all_ranks(run):
-    own, plain = (run("summed_gradients", link)[0].result["norm"] for link in (FAST, None))
+@pytest.mark.parametrize("machines", [(0, 1), (0, 0, 1, 1)])
+def test_a_divisor_of_the_gradients_refers_to_all_ranks(run, machines):
+    own, plain = (run("summed_gradients", link, machines)[0].result for link in (FAST, None))
     assert own == pytest.approx(plain, rel=1e-5)
 
 
@@ -165,6 +166,9 @@ def test_zero_is_averaged_with_every_stage_precision_and_kind_of_initialization(
     assert "exact" not in ranks[0].output
     averaged = 0
     for name, plain in run("zero_variants", None)[0].result.items():
+        if name == "reference":
+            assert {rank.result[name]["digest"] for rank in ranks} == {plain["digest"]}
+            continue
         for rank in (0, 3):
             own = ranks[rank].result[name]
             assert_as_good(own, plain)
@@ -181,8 +185,7 @@ def test_exact_zero_has_equal_replicas_and_the_plain_loss(run):
     ranks = run("zero_variants", LASGD_DDP="exact", STEPS="10", STEP_S="0")
     for name, plain in run("zero_variants", None, STEPS="10")[0].result.items():
         assert len({rank.result[name]["digest"] for rank in ranks}) == 1, name
-        # Offloaded gradients are clipped by the mean of the machines' norms.
-        tolerance = 2e-2 if "16" in name or "offloaded" in name else 1e-4
+        tolerance = 2e-2 if "16" in name else 1e-4
         assert ranks[0].result[name]["loss"] == pytest.approx(plain["loss"], rel=tolerance), name
 
 

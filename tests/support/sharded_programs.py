@@ -352,14 +352,22 @@ def zero_variants():
 
     with deepspeed.zero.Init(config_dict_or_path=zero_config(3)):
         model = mlp()
+        model.apply(lambda module: None)  # which broadcasts from rank 0
     for parameter in model.parameters():  # as Transformers loads a model
         with deepspeed.zero.GatheredParameters(parameter, modifier_rank=0):
             torch.manual_seed(0)
             parameter.data.uniform_(-0.1, 0.1).mul_(1 if RANK == 0 else math.nan)
+    torch.manual_seed(RANK)
+    model.append(nn.Linear(6, 6))  # as PEFT adds its adapters
     engine = zero_engine(zero_config(3), model, training_data=range(4 * 48))
     rows = [int(row) for rows in engine.training_dataloader for row in rows]
     results["zero.Init"] = train_zero(engine) | {"rows": rows}
-    return results
+
+    reference = deepspeed.initialize(model=mlp(), config=zero_config(3))[0]
+    with deepspeed.zero.GatheredParameters(list(reference.parameters()), modifier_rank=0):
+        if RANK == 0:  # as TRL updates a reference model
+            reference.module[4].bias.data[0] = 2.0
+    return results | {"reference": result(reference)}
 
 
 def zero_own_adam():
@@ -414,10 +422,9 @@ def zero_checkpoint():
     elif "IS_UNINTERRUPTED" not in os.environ:
         train_zero(engine, STEPS // 2)
         engine.save_checkpoint(str(folder), "half")
-        read = import_deepspeed().utils.safe_get_full_fp32_param
-        wait_killed(
-            {"model": {name: read(each) for name, each in engine.module.named_parameters()}}
-        )
+        with import_deepspeed().zero.GatheredParameters(list(engine.parameters())):
+            state = {name: each.clone() for name, each in engine.module.state_dict().items()}
+        wait_killed({"model": state})
     return train_zero(engine)
 
 

@@ -361,7 +361,9 @@ class Coordinator:
         check = optimizers.agree(self.cluster.wait_gathered("the program", check, type(check)))
         must_wait = check.must_wait and self._passes < SETTLED_PASSES
         if check.obstacle or must_wait:
-            self._move(Event.OBSTACLE, "" if must_wait else check.obstacle)
+            # A sharded model is added at its first pass, so before a step some may be missing.
+            is_early = reduction.grid and not self.monitor.totals.steps
+            self._move(Event.OBSTACLE, "" if must_wait or is_early else check.obstacle)
             return
 
         reason = self.monitor.describe_wait(self._choice.wait_s)

@@ -84,6 +84,8 @@ class Engine:
         plan = replace(plan, warn=report, inform=self._inform)
         self.link_share = LinkShare(cluster, peers, grid.row.size() if grid else 1)
         self._is_link_faster = False
+        # ZeRO copies its master weights to the model within the step.
+        self._merges_early = any(getattr(each, "is_view", False) for each in optimizers)
 
         self._buffers = []
         for reduction in reductions:
@@ -188,6 +190,8 @@ class Engine:
             self._workers.start()
             self.context.counters.skip_step_duration()
         self._workers.before_step()
+        if self._merges_early:
+            self._workers.sync.merge()
 
     def _after_step(self, skipped: int) -> None:
         self._workers.after_step(skipped)

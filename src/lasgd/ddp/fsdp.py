@@ -19,6 +19,8 @@ from lasgd.ddp.modes import report_unchanged
 from lasgd.ddp.optimizers import wait_mean
 from lasgd.ddp.shards import Grid, ShardReduction, current_grid, wait_grid
 
+_obstacle = ""
+
 
 def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) -> Any:
     """PyTorch's `fully_shard`, but each machine holds one replica, sharded over its own ranks.
@@ -41,11 +43,7 @@ def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) 
     if not dist.is_initialized():
         dist.init_process_group()
     mesh = mesh or init_device_mesh(torch._C._get_accelerator().type, (dist.get_world_size(),))
-    grid = None
-    if reason := _find_other_parallelism(modules, mesh, options):
-        report_unchanged(reason)
-    else:
-        grid = wait_grid(_device_of(mesh), mesh.size(-1), fast_bytes_per_s=math.inf)
+    grid = _wait_grid(modules, mesh, options)
     if grid is None:
         return torch_fully_shard(module, mesh=mesh, **options)
 
@@ -61,6 +59,20 @@ def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) 
 
 
 vars(fully_shard).update(state=vars(torch_fully_shard)["state"])
+
+
+def _wait_grid(modules: Sequence[Any], mesh: DeviceMesh, options: Any) -> Grid | None:
+    """Returns the grid, or None once any call has shown another kind of parallelism."""
+    global _obstacle
+    _obstacle = _obstacle or _find_other_parallelism(modules, mesh, options)
+    if not _obstacle:
+        return wait_grid(_device_of(mesh), mesh.size(-1), fast_bytes_per_s=math.inf)
+    if grid := current_grid():
+        grid.coordinator.monitor.say(
+            f"the remaining modules keep the program's mesh, because {_obstacle}. Set "
+            "LASGD_DDP=off to keep it for all"
+        )
+    return report_unchanged(_obstacle)
 
 
 def _device_of(mesh: DeviceMesh) -> torch.device:
@@ -101,13 +113,16 @@ class _ShardedModule:
         self._grid = grid
         self._state = modules[0]._get_fsdp_state()
         self._program_hook: Callable[[Tensor], None] | None = None
+        self._scale = 1.0  # of the mean gradient
         self._set_hook = modules[0].set_all_reduce_hook
         self._set_hook(self._reduce)
         for module in modules:
             module._lasgd_hooks = self
             module.register_forward_pre_hook(self._before_forward, prepend=True)
             module.set_all_reduce_hook = self._set_program_hook
-            self._adapt_divide_factor(module)
+            # PyTorch has renamed this method.
+            module.set_gradient_divide_factor = self._set_divide_factor
+            module.set_reduce_scatter_divide_factor = self._set_divide_factor
 
         # Only the root uses the remaining attributes.
         found = (vars(module).get("_lasgd_hooks") for module in self._modules.modules())
@@ -125,13 +140,9 @@ class _ShardedModule:
         self._program_hook = hook
         self._set_hook(self._reduce, **options)
 
-    def _adapt_divide_factor(self, module: Any) -> None:
-        """Makes the program's divisor of the gradients keep referring to the sum over all ranks."""
-        # PyTorch has renamed the method, and its old name calls the new one.
-        name = "set_gradient_divide_factor"
-        name = name if hasattr(module, name) else "set_reduce_scatter_divide_factor"
-        original = getattr(module, name)
-        setattr(module, name, lambda factor: original(factor / len(self._grid.ranks)))
+    def _set_divide_factor(self, factor: float) -> None:
+        """Stands in for the method that sets the divisor of the gradients' sum over all ranks."""
+        self._scale = dist.get_world_size() / factor
 
     @torch._disable_dynamo
     def _before_forward(self, *_: Any) -> None:
@@ -199,6 +210,8 @@ class _ShardedModule:
             reduction = self.root._wait_pass()
         if devices.has_streams(grid.device):  # FSDP may free them while the all-reduce is running
             gradients.record_stream(devices.current_stream(grid.device))
+        if self._scale != 1:
+            gradients.mul_(self._scale)
         with reduction.coordinator.timer.overlapping(stream):
             if not reduction.is_averaged:
                 dist.all_reduce(gradients.div_(len(grid.ranks)), group=grid.column)

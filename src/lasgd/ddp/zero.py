@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import functools
 import inspect
+import math
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -53,10 +54,13 @@ UNSUPPORTED = {
 
 
 def install(deepspeed: Any) -> None:
-    """Replaces `deepspeed.initialize`, and the constructor of `deepspeed.zero.Init`."""
+    """Replaces `deepspeed.initialize`, and the parts of ZeRO-3 that assume a group of all ranks."""
     deepspeed.initialize = _with_arguments(deepspeed, deepspeed.initialize, _initialize)
     context = deepspeed.zero.Init
     context.__init__ = _with_arguments(deepspeed, context.__init__, _construct_init)
+    gathered = deepspeed.zero.GatheredParameters
+    gathered.__exit__ = _passing_on_changes(gathered.__exit__)
+    deepspeed.comm.broadcast = functools.partial(_broadcast, deepspeed.comm.broadcast)
 
 
 def _with_arguments(deepspeed: Any, original: Callable, replacement: Callable) -> Callable:
@@ -68,6 +72,32 @@ def _with_arguments(deepspeed: Any, original: Callable, replacement: Callable) -
     return call
 
 
+def _broadcast(
+    original: Callable, tensor: Tensor, src: int, group: Any = None, *args: Any, **kwargs: Any
+) -> Any:
+    """Lets rank 0 stand for the first rank of each machine. `zero.Init` passes it to any group."""
+    grid = current_grid()
+    if grid and group is grid.row and src == 0:
+        src = dist.get_global_rank(group, 0)
+    return original(tensor, src, group, *args, **kwargs)
+
+
+def _passing_on_changes(original: Callable) -> Callable:
+    """Makes a change by the `modifier_rank` of `GatheredParameters` reach the other machines."""
+
+    def leave(context: Any, *exception: Any) -> None:
+        original(context, *exception)
+        grid = current_grid()
+        if grid and context.enabled and context.src_rank is not None and exception[0] is None:
+            # The runtime notices changes of the parameters that it averages, which differ anyway.
+            kinds = ("frozen",) if grid.coordinator.monitor.engine else ("frozen", "trained")
+            own = [each for each in context.params if getattr(each, "_lasgd_kind", "") in kinds]
+            if own:
+                grid.wait_first_machine(each.ds_tensor for each in own)
+
+    return leave
+
+
 def _construct_init(deepspeed: Any, original: Callable, arguments: dict[str, Any]) -> None:
     """Makes `zero.Init` partition the new parameters within the machine."""
     own = ("module", "mpu", "data_parallel_group", "sequence_data_parallel_group")
@@ -75,7 +105,7 @@ def _construct_init(deepspeed: Any, original: Callable, arguments: dict[str, Any
         deepspeed.init_distributed()
         config = arguments.get("config_dict_or_path") or arguments.get("config")
         reason = config and _find_unsupported(_parse(deepspeed, config))
-        if not reason and (grid := _wait_grid(deepspeed)):
+        if not reason and (grid := _wait_grid(deepspeed, None)):
             arguments["data_parallel_group"] = grid.row
     original(**arguments)
 
@@ -102,20 +132,22 @@ def _initialize(deepspeed: Any, original: Callable, arguments: dict[str, Any]) -
             f"zero.Init has partitioned the model within each machine, but {reason}. Set "
             "LASGD_DDP=off, which leaves the program as it is"
         )
-    if reason:
-        report_unchanged(reason)
-    elif grid := _wait_grid(deepspeed):
+    if not reason and (grid := _wait_grid(deepspeed, arguments.get("args"))):
         return _initialize_within_machine(deepspeed, original, arguments, config, grid)
-    return original(**arguments)
+    engine, optimizer, *others = original(**arguments)
+    if reason and hasattr(optimizer, "step"):  # a reference model has no optimizer
+        report_unchanged(reason)
+    return engine, optimizer, *others
 
 
 def _parse(deepspeed: Any, config: Any) -> Any:
     return deepspeed.runtime.config.DeepSpeedConfig(config)
 
 
-def _wait_grid(deepspeed: Any) -> Grid | None:
+def _wait_grid(deepspeed: Any, args: Any) -> Grid | None:
     accelerator = deepspeed.get_accelerator()
-    device = torch.device(accelerator.device_name(deepspeed.comm.get_local_rank()))
+    index = getattr(args, "device_rank", deepspeed.comm.get_local_rank())
+    device = torch.device(accelerator.device_name(index))
     accelerator.set_device(device)
     fast = FAST_BYTES_PER_S if device.type == "cpu" else FAST_GPU_BYTES_PER_S
     return wait_grid(device, dist.get_world_size(), fast)
@@ -155,7 +187,9 @@ def _initialize_within_machine(
     # Trainers load a model on rank 0 alone. DeepSpeed passes whole parameters on within a row.
     parameters = list(arguments["model"].parameters())
     shards = [each.ds_tensor for each in parameters if hasattr(each, "ds_tensor")]
-    grid.wait_first_machine(shards or (parameters if grid.row.rank() == 0 else []))
+    if grid.row.rank() == 0:
+        shards += [each for each in parameters if not hasattr(each, "ds_tensor")]
+    grid.wait_first_machine(shards)
 
     plain = _parse(deepspeed, config)
     settings = plain._param_dict | {
@@ -183,7 +217,10 @@ def _initialize_within_machine(
     # The machines would write to the same files.
     if dist.get_rank() != grid.ranks[0]:
         engine.save_zero_checkpoint = engine.save_non_zero_checkpoint = False
-    if hasattr(optimizer, "step"):  # a reference model has no optimizer
+    is_trained = hasattr(optimizer, "step")
+    for each in parameters:
+        each._lasgd_kind = "trained" if is_trained and each.requires_grad else "frozen"
+    if is_trained:
         _ZeroHooks(engine, grid)
     return engine, optimizer, engine.training_dataloader, scheduler
 
@@ -209,6 +246,7 @@ class _ZeroHooks:
     def __init__(self, engine: Any, grid: Grid):
         self._zero = zero = engine.optimizer
         self._grid = grid
+        self._is_offloaded = engine.zero_cpu_offload()
         # The class has the name of the program's optimizer, for the messages.
         kind: Any = type(type(zero.optimizer).__name__, (_PartitionOptimizer,), {})
         self._view = kind(zero)
@@ -232,17 +270,24 @@ class _ZeroHooks:
         reduction.wait_equalized()
         if not reduction.is_averaged:
             with reduction.coordinator.timer.waiting():
-                wait_mean(self._gradients(), self._grid, keeps_dtype=True)
+                self._wait_mean_gradients()
         self._view.step()
 
-    def _gradients(self) -> list[Tensor]:
-        """Returns the gradients of this rank's partitions, which ZeRO has not yet clipped."""
+    def _wait_mean_gradients(self) -> None:
+        """All-reduces the gradients of this rank's partitions, which ZeRO has not yet clipped."""
         zero = self._zero
-        if not hasattr(zero, "norm_for_param_grads") or not zero.norm_for_param_grads:
-            return [each for group in zero.averaged_gradients.values() for each in group or ()]
-        # With offloading, ZeRO has already taken their norms, and all machines must clip alike.
-        norms = [norm for _, norm in sorted(zero.norm_for_param_grads.items())]
-        return [*norms, *(each.grad for group in _read_partitions(zero) for each in group)]
+        if not self._is_offloaded:
+            gradients = [each for group in zero.averaged_gradients.values() for each in group or ()]
+            wait_mean(gradients, self._grid, keeps_dtype=True)
+            return
+        torch.get_device_module(self._grid.device).synchronize()  # ZeRO is copying them to the host
+        gradients = [each.grad for group in _read_partitions(zero) for each in group]
+        wait_mean(gradients, self._grid, keeps_dtype=True)
+        # ZeRO has already taken a norm for each parameter, and uses the sum of their squares.
+        norms = zero.norm_for_param_grads.values()
+        total = torch.nn.utils.get_total_norm(gradients).item()
+        for norm in norms:
+            norm.fill_(total / math.sqrt(len(norms)))
 
     def _has_overflow(self, original: Callable, *args: Any, **kwargs: Any) -> bool:
         """Makes all machines skip a step and lower their loss scale if one has overflowed."""
@@ -255,8 +300,8 @@ class _PartitionOptimizer(Optimizer):
     """Shows ZeRO to the runtime as an ordinary optimizer of this rank's partitions.
 
     ZeRO calls the program's optimizer once for each partition, and hides the others from it. One
-    step of this class is a whole step of ZeRO. A correction therefore reaches the model's own
-    parameters with ZeRO's next step.
+    step of this class is a whole step of ZeRO, which ends by gathering the model's parameters. The
+    engine therefore applies corrections before the step.
     """
 
     is_view = True

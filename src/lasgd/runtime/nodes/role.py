@@ -34,6 +34,7 @@ class LoopSync(RuntimeComponent):
         """The progress of the run as the training loop sees it, equal on all ranks of a node."""
         self._context = context
         self._reset_optimizers = reset_optimizers
+        self._may_merge = True
 
     def conditions(self) -> Conditions:
         """Returns the values that determine the hyperparameters of this rank's next local step."""
@@ -42,7 +43,13 @@ class LoopSync(RuntimeComponent):
 
     def may_merge(self) -> bool:
         """Returns whether the pending corrections may be applied now."""
-        return True
+        return self._may_merge
+
+    def merge(self) -> None:
+        """Applies the pending corrections, and defers further ones until the next call."""
+        self._may_merge = True
+        self._context.replica.merge()
+        self._may_merge = False
 
     def record_applied(self, fragment: ModelFragment) -> None:
         """Called when a correction has changed `fragment` of the model."""

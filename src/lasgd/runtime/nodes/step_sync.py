@@ -61,17 +61,11 @@ class NodeSync(LoopSync):
         self._wants_leave = False
         self._has_recovered = False
         self._applied: dict[str, None] = {}  # the tensors that changed since the latest exchange
-        # Until the first exchange, a joining leader merges by itself to receive the model.
-        self._may_merge = True
         self._steps_until_exchange = 1
 
     def conditions(self) -> Conditions:
         """Returns the values that local rank 0 has announced."""
         return self._conditions
-
-    def may_merge(self) -> bool:
-        """Returns True only during an exchange, which distributes the changes at once."""
-        return self._may_merge
 
     def record_applied(self, fragment: ModelFragment) -> None:
         """Remembers the fragment's tensors for the next exchange."""
@@ -146,7 +140,7 @@ class NodeSync(LoopSync):
         """Applies corrections and exchanges the status. Returns the steps until the next call."""
         counters = self._replica.counters
         if not counters.has_left:
-            self._merge()
+            self.merge()
         requests = counters.requests & REQUESTS
         if self._wants_leave:
             requests |= RankRequestFlags.LEAVING
@@ -183,11 +177,9 @@ class NodeSync(LoopSync):
         if news["has_recovered"]:
             self._reset_optimizers()
 
-    def _merge(self) -> None:
-        """Applies the pending corrections."""
-        self._may_merge = True
-        self._replica.merge()
-        self._may_merge = False
+    def merge(self) -> None:
+        """Applies the pending corrections. A joining leader merges by itself until this call."""
+        super().merge()
         self._replica.hand_over()
         if self._writes.detector is not None:
             self._writes.detector.accept()
