@@ -29,6 +29,8 @@ from functools import partial
 from pathlib import Path
 from pydoc_data.topics import topics
 
+from huggingface_hub import snapshot_download
+
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from ddp.hosts import PROGRAMS, UNLIMITED, link_for, run_on_hosts
@@ -51,7 +53,7 @@ LLAMA_BYTES = 4 * 98_624
 TRL_STEPS = 200
 TRL_BYTES = 4 * 81_912_576
 TRL = (
-    "-m trl.scripts.sft --model_name_or_path distilbert/distilgpt2 --dtype float32 --bf16 false "
+    "-m trl.scripts.sft --dtype float32 --bf16 false "
     "--max_length 64 --learning_rate 1e-4 --gradient_checkpointing false --eval_strategy steps "
     "--save_strategy no --output_dir out --report_to none --disable_tqdm true "
     "--dataloader_pin_memory false --per_device_eval_batch_size 8 --logging_steps 20"
@@ -117,16 +119,22 @@ def measure_trl(stored: StoredRuns, folder: Path) -> None:
         lines = [json.dumps({"text": text}) for text in own]
         (folder / f"{split}.jsonl").write_text("\n".join(lines))
     (folder / "fsdp.json").write_text('{"version": 2}')
+    # Like a GPU's allocator, the C library then keeps freed memory, which saves page faults.
+    os.environ.update(MALLOC_MMAP_MAX_="0", MALLOC_TRIM_THRESHOLD_=str(2**34))
+    # The hosts have no access to the hub.
+    patterns = ["*.json", "*.txt", "model.safetensors"]
+    model = snapshot_download("distilbert/distilgpt2", allow_patterns=patterns)
 
     def trl(steps: int, method: str = "", link: Link = UNLIMITED, mode: str = "auto") -> dict:
-        words = [*TRL.split(), "--dataset_name", folder, "--max_steps", steps]
+        words = [*TRL.split(), "--model_name_or_path", model, "--dataset_name", folder]
+        words += ["--max_steps", steps]
         words += ["--eval_steps", steps, "--per_device_train_batch_size", 1 if method else 4]
         if steps < TRL_STEPS // 2:  # the run only gives a speed
             words += ["--eval_strategy", "no"]
         if not method:
             return run(words)
-        words += ["--fsdp", "true", "--fsdp_config", folder / "fsdp.json"]
-        record = run(words, method, link, variables={"LASGD_DDP": mode})
+        words += ["--fsdp", "--fsdp_config", folder / "fsdp.json"]
+        record = run(words, method, link, variables={"LASGD_DDP": mode, "HF_HUB_OFFLINE": "1"})
         return record | {"step_s": record["training_s"] / record["steps"]}
 
     stored.measure({"trl, plain": partial(trl, 12, "unpatched")})
@@ -208,11 +216,11 @@ def main() -> int:
     for condition in HARDER if "harder" in arguments.parts else ():
         for trainer in HARDER_TRAINERS:
             measure_llama(stored, measure_references(stored), trainer, condition, SEEDS[:1])
+    if "cost" in arguments.parts:
+        stored.measure({f"cost, {n} ranks": partial(measure_cost, n) for n in (1, 2, 4)})
     if "trl" in arguments.parts:
         with tempfile.TemporaryDirectory() as folder:
             measure_trl(stored, Path(folder))
-    if "cost" in arguments.parts:
-        stored.measure({f"cost, {n} ranks": partial(measure_cost, n) for n in (1, 2, 4)})
     return stored.finish()
 
 

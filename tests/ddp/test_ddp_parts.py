@@ -253,13 +253,13 @@ def test_a_program_without_a_wrapper_is_told_so_and_does_not_load_the_runtime(tm
 
 @pytest.mark.parametrize("ranks", [2, 24, 64])
 def test_a_fallback_leaves_equal_bfloat16_replicas_as_they_are(monkeypatch, ranks):
-    def ring(share: torch.Tensor) -> None:  # which rounds at every hop, as NCCL does
+    def ring(share: torch.Tensor, group: None) -> None:  # which rounds at every hop, as NCCL does
         own = share.clone()
         for _ in range(ranks - 1):
             share.add_(own)
 
     monkeypatch.setattr(torch.distributed, "all_reduce", ring)
-    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: ranks)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda _: ranks)
     weights = (0.02 * torch.randn(10_000)).bfloat16()
     before = weights.clone()
     wait_mean([weights])

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from program_runs import FAST, SLOW, Rank, run_program
+from function_runs import FAST, SLOW, Rank, run_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
 needs_deepspeed = pytest.mark.skipif(

@@ -1,54 +1,117 @@
-"""Runs a function of ddp_programs.py or sharded_programs.py on ranks that share this machine."""
+"""Runs commands as the machines of a run, each in a folder of its own."""
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import re
-from collections.abc import Sequence
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
-from warm_python import Python
+import psutil
+import torch
 
-TIMEOUT_S = 240
-SLOW = "4e5"  # bytes per second, so that an all-reduce takes about ten steps
-FAST = "1e10"
+TIMEOUT_S = 1200.0
+OFFLINE = {
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_TELEMETRY": "1",
+    "YOLO_OFFLINE": "1",
+    "YOLO_AUTOINSTALL": "false",
+}
 
 
-class Rank(NamedTuple):
-    code: int | None
-    output: str
+@dataclass
+class Machine:
+    """A command that runs in its own folder, and writes its output to the file `log` there."""
+
+    folder: Path
+    process: subprocess.Popen[bytes]
 
     @property
-    def result(self) -> dict:
-        assert self.code == 0, self.output
-        return json.loads(re.findall("RESULT (.*)", self.output)[0])
+    def output(self) -> str:
+        """What the command has printed so far."""
+        return (self.folder / "log").read_text(errors="replace")
+
+    @property
+    def result(self) -> dict[str, Any]:
+        """The values that the program has stored at its end."""
+        return json.loads((self.folder / "result.json").read_text())
+
+    def wait_until(self, is_true: Callable[[], object]) -> None:
+        """Waits for a condition.
+
+        Raises RuntimeError if the command ends first, or after a timeout.
+        """
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while not is_true():
+            if self.process.poll() is not None or time.monotonic() > deadline_s:
+                raise RuntimeError(
+                    f"{self.process.args} has not come far enough:\n{self.output[-3000:]}"
+                )
+            time.sleep(0.02)
+
+    def wait_succeeded(self) -> None:
+        """Waits for the end of the command. Raises RuntimeError unless its exit code is 0."""
+        if code := self.process.wait(TIMEOUT_S):
+            raise RuntimeError(
+                f"{self.process.args} has exited with code {code}:\n{self.output[-3000:]}"
+            )
+
+    def kill(self) -> None:
+        """Kills the command and all its processes at once, like a power failure."""
+        if self.process.poll() is None:
+            processes = [
+                psutil.Process(self.process.pid),
+                *psutil.Process(self.process.pid).children(recursive=True),
+            ]
+            for each in processes:
+                if each.is_running():
+                    each.send_signal(signal.SIGKILL)
+            self.process.wait()
 
 
-def run_program(
-    programs: str | Path,
-    name: str,
-    folder: Path,
-    link: str | None,
-    machines: Sequence[int],
-    awaited: int | None = None,
-    **variables: str,
-) -> list[Rank]:
-    """Runs a program on ranks with these `machines`. A `link` of None means the plain program."""
-    (folder / "store").unlink(missing_ok=True)
-    variables |= {"WORLD_SIZE": str(len(machines)), "INIT_METHOD": f"file://{folder}/store"}
-    variables |= {"LINK_BYTES_PER_S": link} if link else {"STEP_S": "0"}
-    variables |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    command = ["-m", "lasgd.ddp", str(programs), name] if link else [str(programs), name]
-    with contextlib.ExitStack() as cleanup:
-        processes = []
-        for rank, machine in enumerate(machines):
-            own = os.environ | variables | {"RANK": str(rank), "GROUP_RANK": str(machine)}
-            own["LOCAL_RANK"] = str(machines[:rank].count(machine))
-            (folder / str(rank)).unlink(missing_ok=True)
-            processes.append(Python(*command, cwd=folder, environment=own, out=folder / str(rank)))
-            cleanup.callback(processes[-1].close)
-        codes = [process.wait(TIMEOUT_S) for process in processes[:awaited]]
-    return [Rank(code, (folder / str(rank)).read_text()) for rank, code in enumerate(codes)]
+class Cluster:
+    """Starts commands in subfolders of `folder`, and kills them on exit."""
+
+    def __init__(self, folder: Path, environment: Mapping[str, str] | None = None):
+        self._folder = folder
+        self._machines: list[Machine] = []
+        cache = {"XDG_CACHE_HOME": str(folder / "cache"), "OMP_NUM_THREADS": "1"}
+        self._environment = {**os.environ, **OFFLINE, **cache, **(environment or {})}
+
+    def __enter__(self) -> Cluster:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for machine in self._machines:
+            machine.kill()
+
+    def start(self, name: str, command: Sequence[str]) -> Machine:
+        """Starts `command` as it is."""
+        folder = self._folder / name
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / "log").open("w") as log:
+            process = subprocess.Popen(
+                command,
+                cwd=folder,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        self._machines.append(Machine(folder, process))
+        return self._machines[-1]
+
+
+def have_same_weights(machines: Sequence[Machine]) -> bool:
+    """Returns whether the programs have saved bitwise equal state dicts."""
+    first, *others = (torch.load(machine.folder / "model.pt") for machine in machines)
+    return all(
+        first.keys() == other.keys()
+        and all(torch.equal(first[name], other[name]) for name in first)
+        for other in others
+    )

@@ -11,7 +11,7 @@ import sys
 import torch
 from accelerate import DistributedType, PartialState
 
-from lasgd.ddp.patching import after_import
+from lasgd.ddp.import_hooks import after_import
 
 
 def skip_shared_memory(_):

@@ -6,6 +6,8 @@
     shards        the rows and columns of ranks, which those two have in common
     __main__      `python -m lasgd.ddp`, which gives all three to an unedited program
     patching      makes the replacements; `bootstrap/` repeats them in child processes
+    import_hooks  tells when the program has imported a module
+    first_replica makes torch.distributed.checkpoint save one replica
     modes         the user's mode, and the messages for a program that stays as it is
     registration  connects each new wrapper to the coordinator of its process
     choice        the states of a run, and when it changes them; without I/O

@@ -24,6 +24,7 @@ from lasgd.common.protocol import Count, Seconds
 from lasgd.ddp import optimizers
 from lasgd.ddp.choice import MIN_SHARE, Choice, Event, State
 from lasgd.ddp.engine import Engine, find_unsupported, unfrozen
+from lasgd.ddp.first_replica import save_first_replica
 from lasgd.ddp.lockstep import LEAD, Collator, Lockstep, Status
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.monitor import Monitor
@@ -380,7 +381,7 @@ class Coordinator:
         compared = [parameter for each in trained for parameter in each.compared]
         self.gradients = GradientComparison(compared or self._engine.averaged, self.cluster.leaders)
         self._lockstep.begin_averaging()
-        optimizers.save_first_replica()
+        save_first_replica()
         self._move(Event.SUITABLE)
         self._has_explained = True
 

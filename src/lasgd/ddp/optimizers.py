@@ -5,7 +5,6 @@ A DDP wrapper is never given the optimizers, so they are searched among all obje
 
 from __future__ import annotations
 
-import functools
 import io
 import math
 import weakref
@@ -29,7 +28,6 @@ from lasgd.common.torch_distributed import count_collectives, count_default_coll
 from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.core.update_rule import families
 from lasgd.ddp.lockstep import LEAD, Resumed, Status
-from lasgd.ddp.patching import after_import
 from lasgd.ddp.unaveraged import ChangeWatch
 from lasgd.runtime.optimizer.override import has_known_step, has_torch_step
 from lasgd.runtime.optimizer.step_hooks import (
@@ -437,21 +435,6 @@ def wait_mean(tensors: Iterable[Tensor], grid: Any = None, keeps_dtype: bool = F
         dist.all_reduce(flat.div_(dist.get_world_size(group)), group=group)
         for piece, mean in zip(bucket, flat.split([each.numel() for each in bucket]), strict=True):
             piece.copy_(mean.view(piece.shape))
-
-
-@functools.cache
-def save_first_replica() -> None:
-    """Makes torch.distributed.checkpoint save the tensors of the first replica from now on.
-
-    By default it takes each tensor from any rank that has it, which would mix the replicas.
-    """
-    name = "dedup_save_to_lowest_rank"
-    # A planner may exist already, or be pickled for another process, which reads its `__dict__`.
-    always = property(lambda _: True, lambda planner, _: vars(planner).update({name: True}))
-    after_import(
-        "torch.distributed.checkpoint.default_planner",
-        lambda module: setattr(module.DefaultSavePlanner, name, always),
-    )
 
 
 def _wait_copied(optimizer: Optimizer, device: torch.device) -> None:

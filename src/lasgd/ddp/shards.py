@@ -23,8 +23,8 @@ from torch import Tensor, nn
 from lasgd.common.torch_distributed import group_timeout_s
 from lasgd.ddp import modes
 from lasgd.ddp.coordinator import Coordinator
+from lasgd.ddp.first_replica import save_first_replica
 from lasgd.ddp.handshake import Handshake
-from lasgd.ddp.optimizers import save_first_replica
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.registration import NOT_CONNECTED, wait_connected
 

@@ -56,8 +56,8 @@ UNSUPPORTED = {
 def install(deepspeed: Any) -> None:
     """Replaces `deepspeed.initialize`, and the parts of ZeRO-3 that assume a group of all ranks."""
     deepspeed.initialize = _with_arguments(deepspeed, deepspeed.initialize, _initialize)
-    context = deepspeed.zero.Init
-    context.__init__ = _with_arguments(deepspeed, context.__init__, _construct_init)
+    init = deepspeed.zero.Init
+    init.__init__ = _with_arguments(deepspeed, init.__init__, _construct_init)
     gathered = deepspeed.zero.GatheredParameters
     gathered.__exit__ = _passing_on_changes(gathered.__exit__)
     deepspeed.comm.broadcast = functools.partial(_broadcast, deepspeed.comm.broadcast)

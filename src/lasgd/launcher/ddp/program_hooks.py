@@ -19,7 +19,7 @@ from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.common.rank_state_file import announce_process
 from lasgd.communication.backend.rank_environment import Launch
 from lasgd.ddp import patching
-from lasgd.ddp.patching import after_import
+from lasgd.ddp.import_hooks import after_import
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
 
 INITIALIZED_FILE = "initialized"

@@ -5,7 +5,7 @@ import os
 import sys
 from importlib.machinery import PathFinder
 
-from lasgd.ddp.patching import after_import
+from lasgd.ddp.import_hooks import after_import
 
 
 def _install(torch):

@@ -1,0 +1,54 @@
+"""Runs a function of ddp_programs.py or sharded_programs.py on ranks that share this machine."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from warm_python import Python
+
+TIMEOUT_S = 240
+SLOW = "4e5"  # bytes per second, so that an all-reduce takes about ten steps
+FAST = "1e10"
+
+
+class Rank(NamedTuple):
+    code: int | None
+    output: str
+
+    @property
+    def result(self) -> dict:
+        assert self.code == 0, self.output
+        return json.loads(re.findall("RESULT (.*)", self.output)[0])
+
+
+def run_program(
+    programs: str | Path,
+    name: str,
+    folder: Path,
+    link: str | None,
+    machines: Sequence[int],
+    awaited: int | None = None,
+    **variables: str,
+) -> list[Rank]:
+    """Runs a program on ranks with these `machines`. A `link` of None means the plain program."""
+    (folder / "store").unlink(missing_ok=True)
+    variables |= {"WORLD_SIZE": str(len(machines)), "INIT_METHOD": f"file://{folder}/store"}
+    variables |= {"LINK_BYTES_PER_S": link} if link else {"STEP_S": "0"}
+    variables |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    command = ["-m", "lasgd.ddp", str(programs), name] if link else [str(programs), name]
+    with contextlib.ExitStack() as cleanup:
+        processes = []
+        for rank, machine in enumerate(machines):
+            own = os.environ | variables | {"RANK": str(rank), "GROUP_RANK": str(machine)}
+            own["LOCAL_RANK"] = str(machines[:rank].count(machine))
+            (folder / str(rank)).unlink(missing_ok=True)
+            processes.append(Python(*command, cwd=folder, environment=own, out=folder / str(rank)))
+            cleanup.callback(processes[-1].close)
+        codes = [process.wait(TIMEOUT_S) for process in processes[:awaited]]
+    return [Rank(code, (folder / str(rank)).read_text()) for rank, code in enumerate(codes)]
