@@ -8,6 +8,7 @@ Each host has two ranks, and a real shaped link. The parts are:
     harder      two of its trainers at D = 100, on four hosts, and through `lasgd run` behind NAT
     trl         TRL's own script fine-tunes DistilGPT2 with FSDP2, without padding
     cost        the memory and the CPU time that averaging adds to a rank
+    resume      a small network is saved, killed and resumed. Its link is loopback with a rate limit
 
 All trainers compute the same losses as one process with the joint batch, which the bars confirm. So
 that process gives the reference losses. The plain program on an unlimited link gives the reference
@@ -20,6 +21,7 @@ import json
 import math
 import os
 import re
+import shutil
 import statistics
 import subprocess
 import sys
@@ -32,7 +34,9 @@ from pydoc_data.topics import topics
 from huggingface_hub import snapshot_download
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
+import function_runs
 from ddp.hosts import PROGRAMS, UNLIMITED, link_for, run_on_hosts
 from lasgd.emulation.cluster.spec import Link
 from shared.reporting import Bar, make_parser, run_card
@@ -156,6 +160,27 @@ def measure_cost(ranks: int) -> dict:
     return run(command, "lasgd", layout=(2, ranks), variables=variables)
 
 
+def measure_resumed(kind: str) -> dict:
+    programs = Path(function_runs.__file__).with_name("sharded_programs.py")
+
+    def train(folder: str, **variables: str) -> function_runs.Rank:
+        variables |= {"STAGE": "3", "STEPS": str(STEPS)}
+        place = Path(folder), function_runs.SLOW, (0, 0, 1, 1)
+        return function_runs.run_program(programs, f"{kind}_checkpoint", *place, **variables)[0]
+
+    record: dict = {"uninterrupted": []}
+    for name, saved in (("shared folder", "saved0"), ("own folders", "saved{machine}")):
+        with tempfile.TemporaryDirectory() as folder:
+            train(folder, FOLDER=saved)
+            shutil.copytree(Path(folder, "saved0"), Path(folder, "saved1"), dirs_exist_ok=True)
+            record[name] = train(folder, FOLDER=saved).result["loss"]
+    for seed in SEEDS:
+        with tempfile.TemporaryDirectory() as folder:
+            first = train(folder, FOLDER="none", IS_UNINTERRUPTED="1", SEED=str(seed))
+            record["uninterrupted"].append(first.result["loss"])
+    return record
+
+
 def efficiency(loss: float, full: float, half: float) -> float:
     """Returns the share of its steps with which the plain program would reach `loss`."""
     return 2 ** (math.log(full / loss) / math.log(half / full))
@@ -190,6 +215,11 @@ def bars(runs: Runs) -> Iterator[Bar]:
         names = ("lasgd", "one process", "one process, half")
         losses = [runs[f"trl, {name}"]["loss"] for name in names]
         yield Bar("trl: efficiency", efficiency(*losses), at_least=0.85)
+    for kind in ("fsdp", "zero"):
+        if record := runs.get(f"resume, {kind}"):
+            for name in ("shared folder", "own folders"):
+                share = record[name] / max(record["uninterrupted"])
+                yield Bar(f"{kind}, {name}: resumed loss / the worst seed's", share, at_most=1)
     for ranks in (2, 4):
         if (own := runs.get(f"cost, {ranks} ranks")) is not None:
             for key, what in (("extra_bytes", "memory"), ("cycle_cpu_s", "CPU time")):
@@ -202,7 +232,7 @@ def bars(runs: Runs) -> Iterator[Bar]:
 def main() -> int:
     parser = make_parser(NAME, __doc__)
     add_options(parser)
-    parser.add_argument("parts", nargs="*", default=["trainers", "harder", "trl", "cost"])
+    parser.add_argument("parts", nargs="*", default=["trainers", "harder", "cost", "resume", "trl"])
     parser.add_argument("--trainers", nargs="+", default=TRAINERS, choices=TRAINERS)
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS, choices=SEEDS)
     arguments = parser.parse_args()
@@ -218,6 +248,8 @@ def main() -> int:
             measure_llama(stored, measure_references(stored), trainer, condition, SEEDS[:1])
     if "cost" in arguments.parts:
         stored.measure({f"cost, {n} ranks": partial(measure_cost, n) for n in (1, 2, 4)})
+    for kind in ("fsdp", "zero") if "resume" in arguments.parts else ():
+        stored.measure({f"resume, {kind}": partial(measure_resumed, kind)})
     if "trl" in arguments.parts:
         with tempfile.TemporaryDirectory() as folder:
             measure_trl(stored, Path(folder))

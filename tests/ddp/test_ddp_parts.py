@@ -18,6 +18,7 @@ from torch.utils.checkpoint import checkpoint
 import lasgd
 from lasgd.communication.backend.initialization import GroupFactory
 from lasgd.core.status.health import PersistenceTest
+from lasgd.ddp import modes
 from lasgd.ddp.handshake import AllReduceCost
 from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
@@ -290,3 +291,14 @@ def test_the_nccl_group_of_a_machine_has_the_timeout_of_the_program(monkeypatch,
     factory = SimpleNamespace(_launch=launch, _prefix="0", _own_backend="nccl")
     GroupFactory._new_local_group(factory, [0], timedelta(hours=3), "node")
     assert timeouts == [timedelta(hours=3)]
+
+
+def test_the_first_step_of_an_fsdp1_program_says_once_why_nothing_is_averaged(monkeypatch, capsys):
+    monkeypatch.setattr(modes, "_is_explained", False)
+    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True, raising=False)
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2, raising=False)
+    weights = torch.zeros(1)
+    vars(weights)["_fsdp_flattened"] = True  # FSDP1 itself needs a GPU
+    for _ in range(2):
+        modes.explain_step(torch.optim.SGD([weights]))
+    assert capsys.readouterr().err.count("because the program uses FSDP1") == 1

@@ -28,6 +28,7 @@ from ddp_programs import RANK, STEP_S, batch, mlp
 from lasgd.runtime.membership.broadcast import digest
 
 MACHINE = int(os.environ["GROUP_RANK"])
+SEED = int(os.environ.get("SEED", 0))
 STEPS = int(os.environ.get("STEPS", 150))
 
 
@@ -255,6 +256,7 @@ def attached():
 def fsdp_checkpoint():
     """Resumes from FOLDER if that exists. Otherwise it saves there halfway, and is then killed."""
     folder = Path(os.environ["FOLDER"].format(machine=MACHINE))
+    torch.manual_seed(SEED)
     model = shard(mlp())
     optimizer, schedule = adamw(model)
     state = dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
@@ -414,6 +416,7 @@ def zero_checkpoint():
     """Like `fsdp_checkpoint`, with the stage STAGE."""
     import_deepspeed()
     folder = Path(os.environ["FOLDER"].format(machine=MACHINE))
+    torch.manual_seed(SEED)
     settings = {"checkpoint": {"load_universal": "IS_UNIVERSAL" in os.environ}}
     engine = zero_engine(zero_config(int(os.environ["STAGE"]), settings))
     if folder.exists():

@@ -32,7 +32,8 @@ NOT_CONNECTED = (
 SHARDING_HINT = (
     "the model was sharded within each machine. That needs more memory per GPU, and gives it other "
     "meshes and ZeRO partitions than in the plain program. If this has caused the error, set "
-    "LASGD_DDP=off, which leaves the program as it is (docs/how-to/sharded.md)"
+    "LASGD_DDP=off. To resume without a shared folder, copy the checkpoint from the first machine "
+    "(docs/how-to/sharded.md)"
 )
 
 _coordinators: dict[Any, Coordinator] = {}

@@ -222,12 +222,6 @@ class TrainedParameterMonitor(RuntimeComponent):
         self._checked = len(optimizer_parameters(optimizers))
         self._initial = {id(parameter): parameter for parameter in model.parameters()}
         self._frozen = replica.layout.frozen
-        if not extends:  # a follower's layout has only a placeholder
-            self._frozen = {
-                name: parameter
-                for name, parameter in model.named_parameters()
-                if not parameter.requires_grad and name not in replica.layout.local
-            }
         self._trained: list[str] = []  # the communicator reads it
 
     def step_done(self) -> None:
