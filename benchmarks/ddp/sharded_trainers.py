@@ -54,11 +54,11 @@ TIMED_STEPS = 100
 PADDING_S = 0.1
 LLAMA_BYTES = 4 * 98_624
 
-TRL_STEPS = 200
+TRL_STEPS = 400
 TRL_BYTES = 4 * 81_912_576
 TRL = (
     "-m trl.scripts.sft --dtype float32 --bf16 false "
-    "--max_length 64 --learning_rate 1e-4 --gradient_checkpointing false --eval_strategy steps "
+    "--max_length 32 --learning_rate 1e-4 --gradient_checkpointing false --eval_strategy steps "
     "--save_strategy no --output_dir out --report_to none --disable_tqdm true "
     "--dataloader_pin_memory false --per_device_eval_batch_size 8 --logging_steps 20"
 )
