@@ -22,10 +22,12 @@ from lasgd.communication.network.interfaces import LOOPBACK
 from lasgd.communication.network.secret import Secret, private_folder
 from lasgd.communication.network.store_server import StoreServer
 from lasgd.ddp.notices import report
-from lasgd.launcher.ddp import agent, ssh_hosts
-from lasgd.launcher.ddp.rendezvous import Rendezvous, RunSettings
+from lasgd.launcher.control.machine_registry import MAX_MACHINES
+from lasgd.launcher.ddp import ssh_hosts
+from lasgd.launcher.ddp.attempts import AttemptRegistry, RunSettings
+from lasgd.launcher.ddp.job import Job, JobRunner, check_command, exit_on_signal
 from lasgd.launcher.elastic.hosting import ANNOUNCE_AFTER_S, Lighthouse
-from lasgd.launcher.elastic.local_ranks import RankLauncher
+from lasgd.launcher.elastic.local_ranks import ElasticAgent
 from lasgd.launcher.network.invitation import INVITATION, PROMPT, Invitation
 from lasgd.launcher.network.listener import LighthouseOptions, Listener
 from lasgd.launcher.processes.gpus import visible_gpus
@@ -74,17 +76,15 @@ class RunOptions:
     keep_backend: Annotated[bool, _DDP] = False
     """Keep NCCL or Gloo between machines too. That needs a trusted network with open ports."""
     allow_differences: Annotated[bool, _DDP] = False
-    """Start even if the machines have different scripts or arguments."""
+    """Start even if the machines have different scripts or arguments. Set it on the first one."""
     timeout: Annotated[float | None, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = None
     """Seconds after which an unresponsive machine counts as lost. Set it on the first machine.
-    Default: the timeout of the program's process group.
-
-    With --elastic, neither this option nor its environment variable may be set.
-    """
+    Default: the timeout of the program's process group."""
     wait: Annotated[float, _DDP] = 900.0
     """Seconds to wait for the other machines at the start."""
     renew_invitation: Annotated[bool, _DDP] = False
-    """Make a new invitation on the first machine. Otherwise the old invitation stays valid."""
+    """Make a new invitation on the first machine. Otherwise the old one stays valid until it has
+    not been used for a week."""
     elastic: Annotated[bool, _ELASTIC] = False
     """The script calls lasgd.attach. Machines may join and leave at any time."""
     within_node: Annotated[Literal["async", "sync"] | None, _ELASTIC] = None
@@ -139,7 +139,7 @@ def _run(options: RunOptions, arguments: Sequence[str], stack: ExitStack) -> int
     join_command = _join_command(options, arguments)
     if options.elastic:
         return _run_elastic(options, command, join_command, stack)
-    stack.enter_context(signal_handler(agent.exit_on_signal, STOP_SIGNALS))
+    stack.enter_context(signal_handler(exit_on_signal, STOP_SIGNALS))
     return _run_ddp(options, command, join_command, stack)
 
 
@@ -147,40 +147,41 @@ def _run_ddp(
     options: RunOptions, command: ProgramCommand, join_command: str, stack: ExitStack
 ) -> int:
     """Runs a DDP program on the --hosts, or on this machine as one of several."""
-    job = agent.Job(
-        command, options.ranks, options.wait, options.keep_backend, options.allow_differences
-    )
-    agent.check_command(command)
+    job = Job(command, options.ranks, options.wait, options.keep_backend)
+    check_command(command)
     hosts = ssh_hosts.parse_hosts(options.hosts)
     invitation = None if hosts else Invitation.given(options.join, options.hosting.address)
     if invitation is not None:
-        outcome = agent.Agent(job, invitation, position=1).wait_ended()
+        outcome = JobRunner(job, invitation).wait_ended()
     else:
         machines = len(hosts) or options.hosting.machines
-        rendezvous = Rendezvous(RunSettings(machines, options.max_restarts or 0, options.timeout))
-        invitation = _serve(options, join_command, rendezvous, stack)
+        settings = RunSettings(
+            machines, options.max_restarts or 0, options.timeout, options.allow_differences
+        )
+        registry = AttemptRegistry(settings)
+        invitation = _serve(options, join_command, registry, stack)
         if hosts:
-            outcome = ssh_hosts.wait_ended(hosts, job, invitation, rendezvous)
+            outcome = ssh_hosts.wait_ended(hosts, job, invitation, registry)
         else:
-            outcome = agent.Agent(job, invitation, position=0).wait_ended()
-            stack.callback(rendezvous.wait_informed)
+            outcome = JobRunner(job, invitation, registry.tickets[0]).wait_ended()
+            stack.callback(registry.wait_informed)
     if outcome.message:
         report(outcome.message)
     return outcome.exit_code
 
 
 def _serve(
-    options: RunOptions, join_command: str, rendezvous: Rendezvous, stack: ExitStack
+    options: RunOptions, join_command: str, registry: AttemptRegistry, stack: ExitStack
 ) -> Invitation:
-    """Serves `rendezvous`, and returns its invitation for this machine."""
+    """Serves `registry`, and returns its invitation for this machine."""
     hosting = options.hosting
     if hosting.machines == 1 and not options.renew_invitation:  # nobody needs to be invited
         secret = Secret.generate()
-        server = stack.enter_context(StoreServer(LOOPBACK, 0, secret, [rendezvous]))
+        server = stack.enter_context(StoreServer(LOOPBACK, 0, secret, [registry]))
         return Invitation(server.address, secret)
     file = hosting.invitation_file or private_folder() / f"invitation-{hosting.port}"
     listener = Listener(hosting, file, join_command, options.renew_invitation)
-    stack.enter_context(listener.serve([rendezvous]))
+    stack.enter_context(listener.serve([registry]))
     return listener.local
 
 
@@ -204,7 +205,7 @@ def _run_elastic(
             environment |= gpus[local_rank % len(gpus)]
         return RankCommand(command.argv(is_elastic=True), environment, folder / str(rank), None)
 
-    ranks = RankLauncher(
+    ranks = ElasticAgent(
         lighthouse,
         rank_command,
         count,
@@ -229,12 +230,16 @@ def _check_options(options: RunOptions) -> None:
         raise ConfigurationError(
             f"--timeout should be a number of seconds from {MIN_TIMEOUT_S:g} on"
         )
+    if options.hosting.machines > MAX_MACHINES:
+        raise ConfigurationError(f"--machines should be at most {MAX_MACHINES}")
     values = vars(options) | vars(options.hosting)
     defaults = vars(RunOptions()) | vars(LighthouseOptions())
     for option, excluded in (("elastic", _DDP_OPTIONS), ("hosts", _INVITATION_OPTIONS)):
         for name in excluded:
             if values[option] and values[name] != defaults[name]:
                 other = name.replace("_", "-")
+                if name == "timeout":
+                    other += " or LASGD_DDP_TIMEOUT_S"
                 raise ConfigurationError(f"--{option} cannot be combined with --{other}")
 
 
@@ -253,7 +258,7 @@ def _join_command(options: RunOptions, arguments: Sequence[str]) -> str:
     return f"lasgd run --join {{}} {words}"
 
 
-def _finish(ranks: RankLauncher, outcome: SupervisorResult) -> int:
+def _finish(ranks: ElasticAgent, outcome: SupervisorResult) -> int:
     """Reports how the local ranks ended, and returns the exit code.
 
     It returns only when the run no longer needs this machine.

@@ -2,8 +2,9 @@
 
     processes   child processes, their command lines, GPUs and output
     network     connects the machines of a run, and diagnoses failed connections
-    ddp         runs of a DDP program, whose ranks start and end together
-    elastic     runs of a script that calls `attach`, whose ranks may join and leave
+    control     the agent of each machine, and the first machine's registry of all agents
+    ddp         the policy for a DDP program: a failure restarts all ranks
+    elastic     the policy for a script that calls `attach`: a failure restarts one node
     ray         elastic runs under Ray Train
 
 Each of these modules imports only from the modules listed above it.

@@ -15,7 +15,7 @@ from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.emulation import network_namespaces
 from lasgd.emulation.network_namespaces import ShapedNetwork
 from lasgd.launcher.elastic.hosting import Lighthouse, serve_local_run
-from lasgd.launcher.elastic.local_ranks import RankLauncher, torchrun_environment
+from lasgd.launcher.elastic.local_ranks import ElasticAgent, torchrun_environment
 from lasgd.launcher.elastic.rank_outcomes import MachineResult, describe_script_failure
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
@@ -70,7 +70,7 @@ def launch(
         argv = [sys.executable, *command, str(out), emulation, start, *trackers]
         lighthouse, environment = _open_rendezvous(settings, join, network, stack)
         display = ProgressDisplay(out)
-        ranks = RankLauncher(
+        ranks = ElasticAgent(
             lighthouse,
             functools.partial(_rank_command, settings, out, argv, environment, network),
             settings.world_size,
@@ -163,7 +163,7 @@ def _open_rendezvous(
     return join, environment
 
 
-def _machine_result(ranks: RankLauncher, outcome: SupervisorResult) -> MachineResult:
+def _machine_result(ranks: ElasticAgent, outcome: SupervisorResult) -> MachineResult:
     """Returns this machine's result. It names no leader, because every machine writes the model."""
     result = ranks.wait_judged(outcome)
     # If the rank that was writing the results was lost, the next rank has taken over.

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-
-from lasgd.common.protocol import PROTOCOL_VERSION, encode
-from lasgd.communication.network.key_value_service import RequestRejected
 from lasgd.launcher.ddp.rendezvous import (
     Assignment,
     Machine,
@@ -16,6 +13,9 @@ from lasgd.launcher.ddp.rendezvous import (
     digest_parts,
     find_differences,
 )
+
+from lasgd.common.protocol import PROTOCOL_VERSION, encode
+from lasgd.communication.network.key_value_service import RequestRejected
 
 FAILURE = Outcome(3, "rank 1 has failed", restarts=True)
 

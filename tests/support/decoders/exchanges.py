@@ -13,6 +13,7 @@ from typing import Any
 from unittest import mock
 
 import torch
+from lasgd.launcher.ddp.rendezvous import Machine, Outcome, Rendezvous, RunSettings
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
@@ -24,7 +25,6 @@ from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
 from lasgd.ddp.timing import IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
-from lasgd.launcher.ddp.rendezvous import Machine, Outcome, Rendezvous, RunSettings
 from lasgd.runtime.membership.broadcast import (
     MAX_RESIZED_ELEMENTS,
     digest,

@@ -17,6 +17,7 @@ from typing import Any
 from unittest import mock
 
 import msgspec
+from lasgd.launcher.elastic.machine_registry import MachineRegistry, MachineReport, RunStatus
 
 from decoders.target import (
     EndOfInput,
@@ -51,7 +52,6 @@ from lasgd.communication.network.store_server import (
 from lasgd.communication.rendezvous import lighthouse_client
 from lasgd.communication.rendezvous.membership_messages import allocate_rank
 from lasgd.communication.rendezvous.membership_service import MembershipService
-from lasgd.launcher.elastic.machine_registry import MachineRegistry, MachineReport, RunStatus
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.runtime.membership.frozen_weights import decode_request
 

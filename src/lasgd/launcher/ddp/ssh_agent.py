@@ -14,7 +14,7 @@ from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.common.interrupts import signal_handler
 from lasgd.common.protocol import check_protocol
 from lasgd.communication.network.interfaces import configured_interface
-from lasgd.launcher.ddp.agent import Agent, Job, exit_on_signal
+from lasgd.launcher.ddp.job import Job, JobRunner, exit_on_signal
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import default_address
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error
@@ -29,7 +29,8 @@ class Request(NamedTuple):
     """The job and environment for one host. It contains the secret, so it is sent through stdin."""
 
     invitation: str
-    position: int
+    ticket: str
+    is_first: bool
     name: str
     home: str
     """The user's home folder on the launcher's machine. This host substitutes its own."""
@@ -81,7 +82,15 @@ def _run(request: Request) -> None:
     has_ipv4 = len(connection) > 2 and "." in connection[2]
     address = connection[2] if has_ipv4 and not configured_interface() else default_address()
     job = msgspec.convert(request.job, Job)
-    Agent(job, invitation, request.position, request.name, address).wait_ended()
+    runner = JobRunner(
+        job,
+        invitation,
+        request.ticket,
+        ssh_name=request.name,
+        address=address,
+        is_quiet=not request.is_first,  # all hosts print to one terminal
+    )
+    runner.wait_ended()
 
 
 if __name__ == "__main__":

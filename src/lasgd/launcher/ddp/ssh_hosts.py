@@ -1,6 +1,6 @@
 """Starts an agent on each of the --hosts with the system's `ssh`.
 
-The rendezvous runs in this process, on loopback. Each SSH connection carries a tunnel to it, so no
+The registry runs in this process, on loopback. Each SSH connection carries a tunnel to it, so no
 further port needs to be open. Ranks still connect to each other directly where they can.
 """
 
@@ -29,12 +29,14 @@ from lasgd.communication.network.interfaces import LOOPBACK
 from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.ddp.notices import report
 from lasgd.launcher.ddp import ssh_agent
-from lasgd.launcher.ddp.agent import FAILURE_GRACE_S, STOP_GRACE_S, Job, stopped
-from lasgd.launcher.ddp.rendezvous import REFUSED, Outcome, Rendezvous
+from lasgd.launcher.ddp.attempts import REFUSED, AttemptRegistry, Outcome
+from lasgd.launcher.ddp.job import Job
+from lasgd.launcher.ddp.worker_group import STOP_RULES, stopped
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.child import describe_exit
+from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.program_command import ProgramCommand
-from lasgd.launcher.processes.supervisor import RankCommand, start_rank
+from lasgd.launcher.processes.supervisor import GRACE_S, RankCommand, start_rank
 from lasgd.system.host import host_name
 from lasgd.system.terminal import read_input
 
@@ -66,37 +68,39 @@ def parse_hosts(text: str | None) -> list[str]:
 
 
 def wait_ended(
-    names: Sequence[str], job: Job, invitation: Invitation, rendezvous: Rendezvous
+    names: Sequence[str], job: Job, invitation: Invitation, registry: AttemptRegistry
 ) -> Outcome:
     """Runs `job` on the hosts `names`, and returns the outcome. The first host has rank 0.
 
-    `invitation` has the address and the secret of `rendezvous`.
+    `invitation` has the address and the secret of `registry`.
     """
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
         hosts = []
-        for position, name in enumerate(names):
-            hosts.append(_Host(name, position, job, invitation, folder))
+        for name, ticket in zip(names, registry.tickets, strict=True):
+            hosts.append(_Host(name, len(hosts), ticket, job, invitation, folder))
             stack.callback(hosts[-1].close)
-        while rendezvous.outcome is None:
+        while registry.outcome is None:
             try:
                 for host in hosts:
                     if failure := host.poll():
-                        rendezvous.stop(failure)
+                        registry.stop(failure)
                 time.sleep(POLL_INTERVAL_S)
             except SystemExit as request:
-                rendezvous.stop(stopped(request, host_name()))
+                registry.stop(stopped(request.args[0] - SHELL_SIGNAL_OFFSET, host_name()))
         # Hosts that miss the outcome end their ranks when the tunnel closes, or after the timeout.
-        for position in rendezvous.wait_informed():
+        for position in registry.wait_informed():
             with contextlib.suppress(subprocess.TimeoutExpired):
-                hosts[position].process.wait(STOP_GRACE_S + FAILURE_GRACE_S)
-    return rendezvous.outcome
+                hosts[position].process.wait(STOP_RULES.grace_s + GRACE_S)
+    return registry.outcome
 
 
 class _Host:
     """The connection to one agent. The first host has the terminal's input and output."""
 
-    def __init__(self, name: str, position: int, job: Job, invitation: Invitation, folder: Path):
+    def __init__(
+        self, name: str, position: int, ticket: str, job: Job, invitation: Invitation, folder: Path
+    ):
         self._name = name
         self._log = folder / f"{position}.log"  # the messages of ssh itself
         self._tunnel: list[str] = []
@@ -115,7 +119,8 @@ class _Host:
         self.process = start_rank(RankCommand(argv, {}, folder / "error", None, streams))
         request = ssh_agent.Request(
             invitation.encode(),
-            position,
+            ticket,
+            position == 0,
             name,
             home=str(Path.home()),
             folder=os.getcwd(),
@@ -168,7 +173,7 @@ def _write(pipe: IO[Any], request: ssh_agent.Request) -> None:
     with contextlib.suppress(OSError), pipe:
         pipe.write(encode(request) + b"\n")
         pipe.flush()
-        for content in read_input() if request.position == 0 else ():
+        for content in read_input() if request.is_first else ():
             pipe.write(content)
             pipe.flush()
 

@@ -4,32 +4,43 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
 import re
-import tempfile
+import signal
 import time
-from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import psutil
 
-from lasgd.common.rank_state_file import STATE_FILE
+from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.communication.backend.rank_environment import LAUNCH_VARIABLE, Launch
 from lasgd.communication.network import sockets
 from lasgd.communication.network.interfaces import LOOPBACK
+from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.ddp.patching import bootstrap_variables
+from lasgd.launcher.control.agent import Agent, thread_variables
+from lasgd.launcher.control.heartbeat import Heartbeat
 from lasgd.launcher.ddp import program_hooks
-from lasgd.launcher.ddp.rendezvous import DEFAULT_TIMEOUT_S, REFUSED, Assignment, Outcome
+from lasgd.launcher.ddp.attempts import (
+    DEFAULT_TIMEOUT_S,
+    LINGER_S,
+    REFUSED,
+    ROOT_CAUSE_S,
+    Assignment,
+    AttemptReport,
+    AttemptStatus,
+    Outcome,
+    silence,
+)
 from lasgd.launcher.network.invitation import Invitation
-from lasgd.launcher.processes.child import ChildProcess, wait_stopped
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.rank_main import read_error
-from lasgd.launcher.processes.supervisor import RankCommand, RankExit, start_rank
-from lasgd.system.host import usable_cores
+from lasgd.launcher.processes.supervisor import RankCommand, RankExit, StopRules
+from lasgd.system.signals import STOP_SIGNALS, signal_name
 
-ROOT_CAUSE_S = 5.0
-"""A rank's PeerError is reported after this delay, so that its root cause is reported first."""
+STOP_RULES = StopRules(as_sigterm=set(STOP_SIGNALS) - {signal.SIGINT}, grace_s=30.0)
+"""The ranks get as long to save a checkpoint as under torchrun."""
 SUSPENSION_CHECK_S = 2.0
 
 _OWN_STORE = (
@@ -38,41 +49,52 @@ _OWN_STORE = (
 )
 
 
-class WorkerGroup:
-    """Starts and monitors the ranks of this machine. `close` kills their remaining processes."""
+class Host(NamedTuple):
+    """How this machine takes part in a run."""
+
+    invitation: Invitation
+    address: str
+    """The IP address at which its ranks accept direct connections."""
+    keeps_backend: bool
+    uses_ssh: bool
+
+
+class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
+    """Reports the first failure of a rank, and stops all ranks when the attempt is decided."""
 
     def __init__(
-        self, assignment: Assignment, invitation: Invitation, address: str, keeps_backend: bool
+        self,
+        heartbeat: Heartbeat[AttemptReport, AttemptStatus],
+        assignment: Assignment,
+        host: Host,
+        stack: contextlib.ExitStack,
     ):
-        """The ranks accept direct connections at the IP `address`."""
+        super().__init__(heartbeat, host.invitation.secret, STOP_RULES, stack)
         self._assignment = assignment
-        self._secret = invitation.secret
-        self._stack = contextlib.ExitStack()
-        self.close = self._stack.close
-        folder = tempfile.TemporaryDirectory(prefix="lasgd-", ignore_cleanup_errors=True)
-        self._folder = Path(self._stack.enter_context(folder))
+        self._uses_ssh = host.uses_ssh
+        self._stack = stack
         self._hosts = [name for name, count in assignment.ranks.items() for _ in range(count)]
-        self._running: dict[int, ChildProcess] = {}
-        self._failures: list[RankExit] = []
         self._active_s: dict[int, float] = {}  # when each rank was last seen not suspended
+        self._outcome: Outcome | None = None
+        self._give_up_s = math.inf  # when this machine's own failure counts without an answer
 
-        relay = "" if keeps_backend or len(assignment.ranks) == 1 else invitation.address
+        uses_relay = len(assignment.ranks) > 1 and not host.keeps_backend
         self._launch = Launch(
             run_id=assignment.run_id,
             attempt=assignment.attempt,
             rank=self._hosts.index(assignment.name),
             hosts=self._hosts,
-            relay=relay,
-            address=address,
-            folder=folder.name,
+            relay=host.invitation.address if uses_relay else "",
+            address=host.address,
+            folder=str(self._folder),
             timeout_s=assignment.settings.timeout_s,
         )
         # With lasgd's store, MASTER_PORT leads here. A rank that connects to it would hang.
-        self._unused_store = self._stack.enter_context(sockets.listen(LOOPBACK, 0))
+        self._unused_store = stack.enter_context(sockets.listen(LOOPBACK, 0))
         self._unused_store.setblocking(False)
 
-    def start(self, command: ProgramCommand) -> None:
-        """Starts all ranks. Only rank 0 gets the standard input."""
+    def wait_outcome(self, command: ProgramCommand) -> Outcome:
+        """Runs `command` on all local ranks, and returns the outcome of the attempt."""
         count = self._assignment.ranks[self._assignment.name]
         for local_rank in range(count):
             rank = self._launch.rank + local_rank
@@ -80,12 +102,20 @@ class WorkerGroup:
             environment |= self._own_variables(rank, count)
             streams = {"stdin": None} if rank == 0 else {}
             argv = command.argv(is_elastic=False)
-            child = start_rank(
-                RankCommand(argv, environment, self._error_file(rank), None, streams)
-            )
-            self._stack.callback(child.wait_killed)
-            self._running[rank] = child
-            self._active_s[rank] = time.perf_counter()
+            error_file = self._folder / f"{rank}.error"
+            self.supervisor.start(rank, RankCommand(argv, environment, error_file, None, streams))
+        with self.supervisor:
+            self.supervisor.wait_ended()
+            while not (outcome := self._poll()):
+                if self._heartbeat.report.state == "running":
+                    self._heartbeat.wait_reported(state="finished")
+                time.sleep(POLL_INTERVAL_S)
+        return outcome
+
+    @property
+    def were_independent(self) -> bool:
+        """Whether there are several ranks, but no local rank has initialized a process group."""
+        return len(self._hosts) > 1 and not (self._folder / program_hooks.INITIALIZED_FILE).exists()
 
     def _torchrun_variables(self, rank: int, local_rank: int, count: int) -> dict[str, str]:
         assignment = self._assignment
@@ -113,60 +143,93 @@ class WorkerGroup:
 
     def _own_variables(self, rank: int, count: int) -> dict[str, str]:
         launch = msgspec.structs.replace(self._launch, rank=rank)
-        variables = self._secret.environment() | bootstrap_variables(program_hooks.__name__)
-        variables |= {
-            LAUNCH_VARIABLE: msgspec.json.encode(launch).decode(),
-            STATE_FILE: str(self._folder / str(rank)),
-            "LASGD_DDP_TIMEOUT_S": str(launch.timeout_s or ""),
-            "LASGD_INVITATION": "",
-            "PYTHONUNBUFFERED": "1",
-        }
+        variables = self._variables(rank) | bootstrap_variables(program_hooks.__name__)
+        variables[LAUNCH_VARIABLE] = msgspec.json.encode(launch).decode()
+        variables["LASGD_DDP_TIMEOUT_S"] = str(launch.timeout_s or "")
         if rank > 0:  # without an input, the debugger would end the rank
             variables["PYTHONBREAKPOINT"] = "0"
-        if count > 1 and "OMP_NUM_THREADS" not in os.environ:
-            variables["OMP_NUM_THREADS"] = str(max(1, usable_cores() // count))
+        if count > 1:
+            variables |= thread_variables(count)
         return variables
 
-    def _error_file(self, rank: int) -> Path:
-        return self._folder / f"{rank}.error"
+    def _tolerate_failure(self, status: RankExit) -> bool:
+        """Reports the failure. The other ranks continue until the registry has found its cause."""
+        self._report_own_problem()  # which may be why the rank has exited
+        code = status.code if status.code > 0 else SHELL_SIGNAL_OFFSET - status.code
+        description = status.description
+        if status.is_peer_error:
+            description = self._with_hosts(description)
+        message = f"rank {status.rank} on {self._assignment.name} {description}"
+        self._report(Outcome(min(code, 255), message, restarts=True), status.is_peer_error)
+        return True
 
-    @property
-    def were_independent(self) -> bool:
-        """Whether there are several ranks, but no local rank has initialized a process group."""
-        return len(self._hosts) > 1 and not (self._folder / program_hooks.INITIALIZED_FILE).exists()
+    def _poll(self) -> Outcome | None:
+        """Returns the outcome of the attempt once there is one, and then stops the ranks."""
+        if self._outcome:
+            return self._outcome
+        timeout_s = self._read_timeout_s()
+        if timeout_s != self._heartbeat.report.timeout_s:
+            self._heartbeat.update(timeout_s=timeout_s)
+        self._report_own_problem()
+        if suspended := self._find_suspended(timeout_s):
+            self._report(suspended)
 
-    @property
-    def timeout_s(self) -> float:
-        """The time after which a machine or a rank that does not respond counts as lost."""
+        self._outcome = self._heartbeat.status.outcome or self._give_up(timeout_s)
+        if self._outcome and not self.supervisor.is_ending:
+            signum = self._outcome.exit_code - SHELL_SIGNAL_OFFSET
+            if signum in STOP_SIGNALS:
+                self.supervisor.request_stop(signum)
+            else:
+                self.supervisor.abort()
+        return self._outcome
+
+    def _report_own_problem(self) -> None:
+        """Reports a request to stop, or a mistake in the program."""
+        name = self._assignment.name
+        if signum := self.supervisor.first_signal:
+            self._report(stopped(signum, name))
+        elif INTERRUPTED in self.supervisor.exit_codes.values():
+            self._report(stopped(signal.SIGINT, name))
+        elif refusal := self._find_refusal():
+            self._report(Outcome(REFUSED, f"on {name}, {refusal}"))
+
+    def _report(self, own: Outcome, is_peer_error: bool = False) -> None:
+        """Sends the first failure of this machine, or the cause of an earlier PeerError."""
+        earlier = self._heartbeat.report
+        is_cause = earlier.is_peer_error and not is_peer_error
+        if self._outcome or (earlier.state == "failed" and not is_cause):
+            return
+        self._give_up_s = time.perf_counter() + LINGER_S + ROOT_CAUSE_S * is_peer_error
+        self._heartbeat.wait_reported(
+            own.message,
+            state="failed",
+            exit_code=own.exit_code,
+            restarts=own.restarts,
+            is_peer_error=is_peer_error,
+        )
+
+    def _give_up(self, timeout_s: float) -> Outcome | None:
+        """Returns an outcome if the registry will probably not send one."""
+        heartbeat = self._heartbeat
+        now_s = time.perf_counter()
+        server = "the launcher" if self._uses_ssh else self._hosts[0]
+        if now_s > self._give_up_s:
+            outcome = heartbeat.report.outcome
+        elif now_s - heartbeat.heard_s > timeout_s:
+            outcome = silence(server, timeout_s)
+        elif error := find_lasting_error(heartbeat, self._uses_ssh):
+            outcome = Outcome(1, f"the connection to {server} has failed: {error}")
+        else:
+            return None
+        may_restart = self._assignment.attempt < self._assignment.settings.max_restarts
+        return outcome._replace(restarts=outcome.restarts and may_restart)
+
+    def _read_timeout_s(self) -> float:
+        """Returns the time after which a machine or a rank that does not respond counts as lost."""
         own_s = DEFAULT_TIMEOUT_S
         with contextlib.suppress(OSError, ValueError):  # no rank has written the file yet
             own_s = float((self._folder / program_hooks.INITIALIZED_FILE).read_bytes())
         return self._launch.timeout_s or own_s
-
-    def poll(self) -> Outcome | None:
-        """Returns the first failure, or a success once all ranks have exited, or else None."""
-        self._reap()
-        if refusal := self._find_refusal():
-            return Outcome(REFUSED, f"on {self._assignment.name}, {refusal}")
-        for failure in sorted(self._failures, key=_precedence):
-            if not failure.is_peer_error or time.perf_counter() > failure.time_s + ROOT_CAUSE_S:
-                return self._describe(failure)
-        if not self._running and not self._failures:
-            return Outcome()
-        return self._find_suspended()
-
-    def wait_stopped(self, signum: int, grace_s: float) -> None:
-        """Sends a signal to the ranks, and waits for up to `grace_s` until they have exited."""
-        wait_stopped(self._running.values(), signum, grace_s)
-
-    def _reap(self) -> None:
-        for rank, child in list(self._running.items()):
-            code = child.poll()
-            if code is not None:
-                del self._running[rank]
-            if code:
-                error = read_error(self._error_file(rank))
-                self._failures.append(RankExit(rank, code, time.perf_counter(), error))
 
     def _find_refusal(self) -> str:
         with contextlib.suppress(BlockingIOError):
@@ -176,34 +239,37 @@ class WorkerGroup:
         error = read_error(self._folder / program_hooks.REFUSAL_FILE)
         return error.text if error else ""
 
-    def _find_suspended(self) -> Outcome | None:
+    def _find_suspended(self, timeout_s: float) -> Outcome | None:
         """Detects a suspended rank, even before the other ranks have connected to it."""
         now_s = time.perf_counter()
-        timeout_s = self.timeout_s
-        for rank, child in self._running.items():
-            if now_s - self._active_s[rank] > SUSPENSION_CHECK_S and not _is_suspended(child.pid):
+        for rank, pid in self.supervisor.running.items():
+            active_s = self._active_s.setdefault(rank, now_s)
+            if now_s - active_s > SUSPENSION_CHECK_S and not _is_suspended(pid):
                 self._active_s[rank] = now_s
-            if now_s - self._active_s[rank] > timeout_s:
+            elif now_s - active_s > timeout_s:
                 message = f"rank {rank} has been suspended for {timeout_s:g} s"
                 return Outcome(1, self._with_hosts(message), restarts=True)
         return None
-
-    def _describe(self, failure: RankExit) -> Outcome:
-        code = failure.code if failure.code > 0 else SHELL_SIGNAL_OFFSET - failure.code
-        description = failure.description
-        if failure.is_peer_error:
-            description = self._with_hosts(description)
-        message = f"rank {failure.rank} on {self._assignment.name} {description}"
-        return Outcome(min(code, 255), message, restarts=True)
 
     def _with_hosts(self, message: str) -> str:
         names = {f"rank {rank}": f"rank {rank} on {host}" for rank, host in enumerate(self._hosts)}
         return re.sub(r"rank \d+", lambda match: names.get(match[0], match[0]), message)
 
 
-def _precedence(failure: RankExit) -> float:
-    """Orders failures by time. An exit without an exception is first, as the likely root cause."""
-    return failure.error.time_s if failure.error else -math.inf
+def find_lasting_error(heartbeat: Heartbeat, uses_ssh: bool) -> Exception | None:
+    """Returns the error of the latest request, unless it may be due to an outage."""
+    error = heartbeat.error
+    # A tunnel that refuses connections has been closed for good.
+    is_closed = uses_ssh and isinstance(error, ConnectionError)
+    if is_closed or not isinstance(error, OSError):
+        return error
+    return None
+
+
+def stopped(signum: int, name: str) -> Outcome:
+    """Returns the outcome of a run that a signal has ended on the machine `name`."""
+    cause = signal_name(signum).replace("SIGINT", "Ctrl-C")
+    return Outcome(SHELL_SIGNAL_OFFSET + signum, f"{cause} on {name} has stopped the run")
 
 
 def _is_suspended(pid: int) -> bool:

@@ -16,7 +16,7 @@ from lasgd.communication.network.secret import Secret, private_folder
 from lasgd.communication.network.store_server import StoreServer
 from lasgd.communication.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S, MembershipService
 from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
-from lasgd.launcher.elastic.machine_registry import MachineRegistry
+from lasgd.launcher.elastic.run_outcome import ElasticRegistry
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions, Listener
 from lasgd.launcher.processes.safe_output import print_line
@@ -61,7 +61,7 @@ class Lighthouse(contextlib.AbstractContextManager):
         self.service = MembershipService(
             ranks, is_new=listener.is_new, machines=options.machines, recovery_s=recovery_s
         )
-        self.machines = MachineRegistry(self.service, options.machines)
+        self.machines = ElasticRegistry(self.service, options.machines)
         self._server = listener.serve([self.service, self.machines])
 
     def __exit__(self, *_: object) -> None:
@@ -132,5 +132,5 @@ def serve_local_run(host: str, members: int) -> Iterator[Invitation]:
     """Hosts the rendezvous of a run on this machine alone, without publishing its invitation."""
     secret = Secret.generate()
     service = MembershipService(members, is_new=True)
-    with StoreServer(host, 0, secret, [service, MachineRegistry(service)]) as server:
+    with StoreServer(host, 0, secret, [service, ElasticRegistry(service)]) as server:
         yield Invitation(server.address, secret)

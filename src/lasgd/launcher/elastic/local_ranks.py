@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
+import signal
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from pathlib import Path
 
-from lasgd.common.errors import LasgdError
-from lasgd.common.rank_state_file import RUN_OVER_FILE, STATE_FILE
+from lasgd.common.errors import LasgdError, PeerError
+from lasgd.common.rank_state_file import RUN_OVER_FILE
 from lasgd.communication.network.store_client import StoreClient
 from lasgd.communication.rendezvous.membership_messages import allocate_rank
 from lasgd.core.agreement.timeouts import LEADER_TIMEOUT_S, POLL_INTERVAL_S
+from lasgd.launcher.control.agent import Agent, thread_variables
+from lasgd.launcher.control.heartbeat import Heartbeat, first_report
 from lasgd.launcher.elastic.hosting import Lighthouse, poll_until_signal
-from lasgd.launcher.elastic.machine_registry import MachineLink, leader_failure
 from lasgd.launcher.elastic.rank_outcomes import (
     MachineResult,
     RankOutcome,
@@ -25,16 +24,16 @@ from lasgd.launcher.elastic.rank_outcomes import (
     judge_machine,
     may_replace,
 )
+from lasgd.launcher.elastic.run_outcome import ElasticReport, ElasticStatus, leader_failure
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.launcher.processes.supervisor import (
     ROOT_CAUSE_TIMEOUT_S,
-    ProcessSupervisor,
     RankCommand,
     RankExit,
+    StopRules,
     SupervisorResult,
 )
-from lasgd.system.host import usable_cores
 from lasgd.system.signals import SIGKILL
 from lasgd.system.tcp import reserve_port
 
@@ -42,8 +41,8 @@ DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""
 
 
-class RankLauncher:
-    """Runs the ranks of this machine under a `supervisor`.
+class ElasticAgent(Agent[ElasticReport, ElasticStatus]):
+    """Replaces a failed rank, while all other ranks continue.
 
     A replacement gets a new rank and the same local rank.
 
@@ -69,14 +68,15 @@ class RankLauncher:
         Args:
             lighthouse: The lighthouse that runs in this process, or the invitation to a remote one.
             command: Takes a rank and its local rank, and describes the process. Its environment
-                variables take precedence over the launcher's.
+                variables take precedence over the agent's.
             count: The number of ranks on this machine.
-            stack: Releases the launcher's resources.
+            stack: Releases the agent's resources.
             max_restarts: How many lost nodes are replaced. Default: `DEFAULT_RESTARTS`.
             node_size: The number of ranks in a node.
             on_lost: Called with a message for each failure, up to the first failure that ends
                 the other ranks.
-            forwards_sigterm: See `ProcessSupervisor`.
+            forwards_sigterm: If true, SIGTERM is forwarded unchanged, so that the local ranks
+                leave a run that continues elsewhere.
             survives_lost_rank: If false, any failure ends all ranks, without a call of `on_lost`.
 
         Raises LasgdError if the lighthouse refuses the ranks.
@@ -91,6 +91,7 @@ class RankLauncher:
         self._stack = stack
         self._on_lost = on_lost
         self._node_size = node_size
+        self._survives_lost_rank = survives_lost_rank
         self._has_failed = False
         self._restarts_left = DEFAULT_RESTARTS if max_restarts is None else max_restarts
         self._nodes: dict[int, tuple[int, ...]] = {}  # by rank
@@ -103,31 +104,30 @@ class RankLauncher:
 
         if isinstance(lighthouse, Lighthouse):
             invitation = lighthouse.local
-            link = MachineLink(invitation, lighthouse.machines.host_connection)
+            report = first_report(ElasticReport, lighthouse.machines.host_connection)
         else:
             invitation = lighthouse
-            link = MachineLink(invitation)
-        self._link = stack.enter_context(closing(link))
+            report = first_report(ElasticReport)
         address, secret, *_ = invitation
-        self._store = stack.enter_context(closing(StoreClient(address, secret)))
-        self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
-        self._environment = secret.environment() | {
-            "LASGD_LIGHTHOUSE": address,
-            "LASGD_INVITATION": "",
-            "LASGD_MACHINE": f"{link.report.connection}/{count // node_size}",
-            **default_environment(count),
-        }
+        rules = StopRules(as_sigterm=[signal.SIGTERM] if forwards_sigterm else [])
+        super().__init__(Heartbeat(invitation, report, ElasticStatus), secret, rules, stack)
+        try:
+            self._heartbeat.wait_status(report)
+        except OSError:
+            raise PeerError(
+                f"the lighthouse at {address} is gone. See the output of the first machine's "
+                "command"
+            ) from None
+        self._heartbeat.start()
 
-        commands: dict[int, RankCommand] = {}
+        self._store = stack.enter_context(closing(StoreClient(address, secret)))
+        self._environment = thread_variables(count) | {
+            "LASGD_LIGHTHOUSE": address,
+            "LASGD_MACHINE": f"{report.connection}/{count // node_size}",
+        }
         for first in range(0, count, node_size):
-            commands |= self._allocate(first)
-        tolerate_failure = self._tolerate_failure if survives_lost_rank else None
-        self.supervisor = ProcessSupervisor(
-            commands,
-            on_poll=self._poll,
-            tolerate_failure=tolerate_failure,
-            forwards_sigterm=forwards_sigterm,
-        )
+            for rank, rank_command in self._allocate(first).items():
+                self.supervisor.start(rank, rank_command)
 
     def _start_node(self, local_rank: int, waits: bool) -> int | None:
         """Starts one more node during the run.
@@ -154,9 +154,9 @@ class RankLauncher:
                 return MachineResult("left", 1, self._abort_reason)
             cause = self.last_reported  # the rank whose replacement came too late
         elif cause is not None:
-            self._link.wait_reported()  # the run may have finished in the meantime
+            self._heartbeat.wait_reported()  # the run may have finished in the meantime
         stop_signal = self.supervisor.stop_signal
-        has_ended = self._link.status.has_ended
+        has_ended = self._heartbeat.status.has_ended
         return judge_machine(ranks, self.script_failure, cause, stop_signal, has_ended)
 
     def wait_run_ended(self, result: MachineResult) -> str:
@@ -166,16 +166,16 @@ class RankLauncher:
         the leader's script if training has finished. Returns why the run has failed, or "" if it
         has not or if that is unknown.
         """
-        link = self._link
+        heartbeat = self._heartbeat
         exit_codes = self.supervisor.exit_codes
-        link.wait_reported(
+        heartbeat.wait_reported(
             result.failure,
             state=result.state,
             exit_codes=list(exit_codes.items()),
             leader=result.leader,
         )
         if isinstance(self._lighthouse, Lighthouse):
-            is_cancelled = self.supervisor.is_ending and not link.status.has_started
+            is_cancelled = self.supervisor.is_ending and not heartbeat.status.has_started
             return "" if is_cancelled else self._lighthouse.wait_unneeded()
         has_remote_leader = result.leader is not None and result.leader not in exit_codes
         if (result.state == "finished" and has_remote_leader) or result.state == "lost":
@@ -188,16 +188,18 @@ class RankLauncher:
         Returns why the run has failed, or "". If the outcome cannot be learned, or a signal
         arrives, it returns "", and only the exit code of the leader's machine tells the outcome.
         """
-        link = self._link
+        heartbeat = self._heartbeat
         deadline_s = time.perf_counter() + LEADER_TIMEOUT_S
         notice = "waiting for the leader's script to end on another machine; Ctrl-C stops waiting"
         for _ in poll_until_signal(notice):
-            is_reachable = link.is_reachable  # read first, because the last reply precedes a loss
-            if link.status.exit_code is not None:
-                return link.status.summary
+            is_reachable = (
+                heartbeat.is_reachable
+            )  # read first, because the last reply precedes a loss
+            if heartbeat.status.exit_code is not None:
+                return heartbeat.status.summary
             # The lighthouse is gone, and the leader was still running on its machine. A status from
             # before the end does not show that, because this machine may have been disconnected.
-            was_running = link.status.has_ended and leader in link.status.host_ranks
+            was_running = heartbeat.status.has_ended and leader in heartbeat.status.host_ranks
             if not is_reachable and leader is not None and was_running:
                 return leader_failure(leader, exit_code=None)
             if not is_reachable or time.perf_counter() > deadline_s:
@@ -220,13 +222,13 @@ class RankLauncher:
 
         A lighthouse in this process also prints changes of the members.
         """
-        link = self._link
+        heartbeat = self._heartbeat
         exit_codes = list(self.supervisor.exit_codes.items())
-        if exit_codes != link.report.exit_codes:
-            link.wait_reported(exit_codes=exit_codes)
-        status = link.status
+        if exit_codes != heartbeat.report.exit_codes:
+            heartbeat.wait_reported(exit_codes=exit_codes)
+        status = heartbeat.status
         is_decided = status.exit_code is not None
-        is_lighthouse_done = status.has_ended and is_decided and not link.is_reachable
+        is_lighthouse_done = status.has_ended and is_decided and not heartbeat.is_reachable
         if is_lighthouse_done:
             with suppress(OSError):
                 (self._folder / RUN_OVER_FILE).touch()
@@ -242,6 +244,8 @@ class RankLauncher:
 
     def _tolerate_failure(self, status: RankExit) -> bool:
         """Returns whether the other ranks continue after a failure, and may replace the rank."""
+        if not self._survives_lost_rank:
+            return False
         if is_script_failure(status) and status.rank not in self._secondary:
             self.script_failure = self.script_failure or status
         if self._has_failed:
@@ -254,7 +258,7 @@ class RankLauncher:
         self._end_node(status)
         new_rank = self._replace(status, state)
         # Once training has finished, the other ranks may be saving the model.
-        is_over = self._link.status.has_ended or state == "finished"
+        is_over = self._heartbeat.status.has_ended or state == "finished"
         self._has_failed = new_rank is None and not is_transient(status, state) and not is_over
         outcome = "it is not replaced" if new_rank is None else f"rank {new_rank} replaces it"
         self.last_reported = status
@@ -299,8 +303,8 @@ class RankLauncher:
         # rank with a PeerError has already waited for the lighthouse.
         waits = state == "training" and not is_script_failure(status) and not status.is_peer_error
         if not waits:
-            self._link.wait_reported()
-            if not self._link.is_reachable:
+            self._heartbeat.wait_reported()
+            if not self._heartbeat.is_reachable:
                 return None
         new_rank = self._start_node(first, waits)
         if new_rank is not None:
@@ -317,22 +321,11 @@ class RankLauncher:
             rank = allocate_rank(self._store, should_retry)
             command = self._command(rank, first + index)
             self.local_ranks[rank] = first + index
-            environment = self._environment | {
-                "LASGD_RANK": str(rank),
-                STATE_FILE: str(self._folder / str(rank)),
-            }
+            environment = self._variables(rank) | self._environment | {"LASGD_RANK": str(rank)}
             environment |= group_variables | {"RANK": str(index), "LOCAL_RANK": str(index)}
             commands[rank] = replace(command, environment=environment | command.environment)
         self._nodes |= dict.fromkeys(commands, tuple(commands))
         return commands
-
-
-def default_environment(ranks: int) -> dict[str, str]:
-    """Returns the default environment for `ranks` local ranks. The user's own values are kept."""
-    threads = os.environ.get("OMP_NUM_THREADS") or str(max(1, usable_cores() // ranks))
-    # Unbuffered output keeps the log of a killed rank complete.
-    unbuffered = os.environ.get("PYTHONUNBUFFERED") or "1"
-    return {"OMP_NUM_THREADS": threads, "PYTHONUNBUFFERED": unbuffered}
 
 
 def torchrun_environment(world_size: int, stack: ExitStack) -> dict[str, str]:

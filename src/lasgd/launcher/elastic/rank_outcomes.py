@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
-from lasgd.launcher.elastic.machine_registry import MachineState
+from lasgd.launcher.control.heartbeat import MachineState
 from lasgd.launcher.processes.supervisor import RankExit
 from lasgd.system.signals import CRASH_SIGNALS
 

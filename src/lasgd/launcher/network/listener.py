@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import os
 import re
 import socket
 import sys
+import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,6 +31,10 @@ from lasgd.system import files
 from lasgd.system.host import host_name
 from lasgd.system.terminal import quote_command
 
+EXPIRY_S = 7 * 24 * 3600.0
+"""A stored invitation is replaced if no run has used it for this long."""
+TOUCH_INTERVAL_S = 3600.0
+
 _ANNOUNCED_ADDRESS = re.compile(r"([\w.-]*|\[[\w:]+\])(?::(\d{1,5}))?")  # HOST or HOST:PORT
 
 
@@ -48,7 +55,13 @@ class LighthouseOptions:
 
 
 class Listener:
-    """A listening socket, whose invitation stays valid for as long as its file exists."""
+    """A listening socket, whose invitation stays valid while its file exists and is in use.
+
+    The modification time of the file is that of its last use.
+    """
+
+    operations = ()
+    """It is a `StoreService` only to be called for as long as the server runs."""
 
     def __init__(self, options: LighthouseOptions, file: Path, command: str, renews: bool = False):
         """Listens, and prints `command`, if any, with the invitation in the place of "{}".
@@ -65,6 +78,7 @@ class Listener:
         announced_host, announced_port = announced.groups()
         supplied = Secret.from_environment()
         self._file = file
+        self._touched_s = time.perf_counter()
 
         # After a restart, the other machines still use the secret and port of the old invitation.
         stored = None
@@ -72,6 +86,9 @@ class Listener:
         if self._file.exists():
             stored = _read_stored(self._file)
             port = port or sockets.parse_address(stored.address)[1]
+            if time.time() - self._file.stat().st_mtime > EXPIRY_S and not supplied:
+                print_line("the last invitation has expired, because it was not used for a week")
+                stored = None
         if supplied:
             secret = supplied
         elif stored and not renews:
@@ -99,7 +116,21 @@ class Listener:
         """Hands the socket to a new server for the store, the relay and `services`."""
         with self._socket:
             host, port = sockets.parse_address(self.local.address)
-            return StoreServer(host, port, self.local.secret, services, self._socket)
+            return StoreServer(host, port, self.local.secret, [*services, self], self._socket)
+
+    def handle_request(self, *_: object) -> None:
+        """Is never called, because there are no `operations`."""
+
+    def tick(self, now_s: float) -> None:
+        """Marks the invitation as used, so that a long run can be restarted with it."""
+        if now_s - self._touched_s > TOUCH_INTERVAL_S:
+            self._touched_s = now_s
+            # A network file system may block, which the server's thread must not.
+            threading.Thread(target=self._touch, name="lasgd-invitation", daemon=True).start()
+
+    def _touch(self) -> None:
+        with contextlib.suppress(OSError):  # there is no file for the user's own secret
+            os.utime(self._file)
 
     def _announce(self, invitation: Invitation, command: str, writes_file: bool) -> None:
         """Prints the command for the other machines.

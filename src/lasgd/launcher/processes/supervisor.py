@@ -8,10 +8,11 @@ torch.distributed.elastic.multiprocessing is not used.
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -38,6 +39,19 @@ GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL."""
 ROOT_CAUSE_TIMEOUT_S = 2.0
 """After a PeerError, how long to wait for the error of the rank that caused it."""
+
+
+@dataclass(frozen=True)
+class StopRules:
+    """How the ranks are stopped when the user asks for it."""
+
+    as_sigterm: Collection[int] = ()
+    """The signals that reach the ranks as SIGTERM. All others are treated like Ctrl-C."""
+    grace_s: float = math.inf
+    """How long the ranks may then take to save their state, before they are killed."""
+
+
+LIKE_CTRL_C = StopRules()
 
 
 @dataclass(frozen=True)
@@ -91,28 +105,27 @@ class SupervisorResult:
 class ProcessSupervisor:
     """A context manager that runs one process per rank and leaves none of them running on exit.
 
-    Within the block, SIGTERM and SIGHUP are treated like Ctrl-C.
-
     Args:
         commands: The processes to start, by rank.
         on_poll: Called about 20 times per second while ranks are running.
         tolerate_failure: Called once per failed rank. It returns whether the other ranks continue,
             and may `start` a replacement. Without it, any failure ends all ranks.
-        forwards_sigterm: If true, SIGTERM is forwarded unchanged, so that the local ranks leave a
-            run that continues elsewhere.
+        rules: What Ctrl-C, SIGTERM and SIGHUP do within the block.
     """
 
     def __init__(
         self,
         commands: Mapping[int, RankCommand],
         *,
-        on_poll: Callable[[], None] = lambda: None,
+        on_poll: Callable[[], object] = lambda: None,
         tolerate_failure: Callable[[RankExit], bool] | None = None,
-        forwards_sigterm: bool = False,
+        rules: StopRules = LIKE_CTRL_C,
     ) -> None:
+        self.first_signal: int | None = None
+        """The first signal that has asked the ranks to stop."""
         self._on_poll = on_poll
         self._tolerate_failure = tolerate_failure
-        self._forwards_sigterm = forwards_sigterm
+        self._rules = rules
         self._commands = dict(commands)
         self._running: dict[int, ChildProcess] = {}
         self._result = SupervisorResult()
@@ -120,15 +133,18 @@ class ProcessSupervisor:
         self._interrupts = InterruptCounter()
         self._is_leaving = False  # whether SIGTERM has been forwarded
         self._is_aborted = False
+        self._is_entered = False
+        self._kill_s = math.inf  # when the grace period after `first_signal` ends
 
     def __enter__(self) -> ProcessSupervisor:
         with ExitStack() as stack:
-            stack.enter_context(signal_handler(self._handle_signal, STOP_SIGNALS))
+            stack.enter_context(signal_handler(self.request_stop, STOP_SIGNALS))
             stack.callback(self._wait_stopped, SIGKILL)
             for rank, command in self._commands.items():
                 self._running[rank] = start_rank(command)
             # If a rank cannot be started, the stack kills the earlier ones. Otherwise it is kept.
             self._cleanup = stack.pop_all()
+        self._is_entered = True
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -145,7 +161,7 @@ class ProcessSupervisor:
             if self._interrupts.count and not self._result.interrupted:
                 self._result.interrupted = True
                 self._signal_all(signal.SIGINT)
-            if self._interrupts.count > 1 or self._is_aborted:
+            if self._must_kill or self._is_aborted:
                 break
             if self._was_interrupted_during_startup():
                 break
@@ -164,11 +180,15 @@ class ProcessSupervisor:
                 for callback in callbacks:
                     callback()
                 time.sleep(POLL_INTERVAL_S)
-        if self._interrupts.count > 1:
+        if self._must_kill:
             self._wait_stopped(SIGKILL)
         else:
             self._wait_stopped(signal.SIGTERM)
         return self._result
+
+    @property
+    def _must_kill(self) -> bool:
+        return self._interrupts.count > 1 or time.perf_counter() > self._kill_s
 
     @property
     def is_ending(self) -> bool:
@@ -195,13 +215,20 @@ class ProcessSupervisor:
         self._is_aborted = True
 
     def start(self, rank: int, command: RankCommand) -> None:
-        """Starts an additional rank under an unused rank number.
+        """Adds a rank with an unused number, which starts at once within the block.
 
         Does nothing if the ranks are stopping.
         """
-        if not self.is_ending:
-            self._commands[rank] = command
+        if self.is_ending:
+            return
+        self._commands[rank] = command
+        if self._is_entered:
             self._running[rank] = start_rank(command)
+
+    @property
+    def running(self) -> dict[int, int]:
+        """The process ID of every rank that is not known to have exited."""
+        return {rank: process.pid for rank, process in self._running.items()}
 
     def signal_rank(self, rank: int, signum: int) -> bool:
         """Sends a signal to the process group of a rank.
@@ -214,8 +241,11 @@ class ProcessSupervisor:
         process.signal_group(signum)
         return True
 
-    def _handle_signal(self, signum: int, frame: object) -> None:
-        if signum != signal.SIGTERM or not self._forwards_sigterm:
+    def request_stop(self, signum: int, frame: object = None) -> None:
+        """Asks the ranks to stop. It is the handler of Ctrl-C, SIGTERM and SIGHUP."""
+        self.first_signal = self.first_signal or signum
+        self._kill_s = min(self._kill_s, time.perf_counter() + self._rules.grace_s)
+        if signum not in self._rules.as_sigterm:
             self._interrupts(signum, frame)  # `wait_ended` acts on the count
         elif not self._is_leaving:
             self._is_leaving = True

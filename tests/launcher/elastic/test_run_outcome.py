@@ -8,10 +8,6 @@ from typing import Any
 
 import msgspec
 import pytest
-
-from lasgd.communication.network.authentication import DEAD_CONNECTION_S
-from lasgd.communication.network.key_value_service import RequestRejected
-from lasgd.communication.rendezvous.membership_service import MembershipService
 from lasgd.launcher.elastic.machine_registry import (
     CLOSED_TIMEOUT_S,
     OUTAGE_TIMEOUT_S,
@@ -20,6 +16,10 @@ from lasgd.launcher.elastic.machine_registry import (
     MachineReport,
     RunStatus,
 )
+
+from lasgd.communication.network.authentication import DEAD_CONNECTION_S
+from lasgd.communication.network.key_value_service import RequestRejected
+from lasgd.communication.rendezvous.membership_service import MembershipService
 
 
 class Run:

@@ -9,10 +9,10 @@ from concurrent.futures import Future
 from unittest import mock
 
 import pytest
+from lasgd.launcher.elastic.machine_registry import RunStatus
 
 from lasgd.common.protocol import PROTOCOL_VERSION
 from lasgd.launcher.elastic import machine_registry
-from lasgd.launcher.elastic.machine_registry import RunStatus
 
 LIMIT_S = 10.0
 
