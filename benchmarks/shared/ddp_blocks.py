@@ -166,4 +166,13 @@ def sharded(results: Mapping[str, Result]) -> str:
     rows = [["trainer, link", "statistical efficiency", "speed"]]
     for name in (what.removesuffix(": speed") for what in bars if what.endswith(": speed")):
         rows.append([name, cell(bars[f"{name}: efficiency"]), cell(bars[f"{name}: speed"])])
-    return table(rows)
+    runs = results["ddp_sharded"]["figures"]["runs"]
+    own_s, hybrid_s, plain_s = (
+        runs[f"trl, {name}"]["step_s"] for name in ("lasgd", "hybrid sharding", "plain")
+    )
+    return (
+        f"{table(rows)}\n\nTRL's unedited script fine-tunes DistilGPT2 (82 M parameters) with FSDP2, "
+        f"without padding. At D = 10, a step takes {own_s:.1f} s with `lasgd`\nand {hybrid_s:.0f} s "
+        f"with exact hybrid sharding. The plain program takes {plain_s:.1f} s on an unlimited link. "
+        f"The statistical efficiency is {cell(bars['trl: efficiency'])}."
+    )
