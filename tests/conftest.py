@@ -120,6 +120,16 @@ def equal_speeds(monkeypatch) -> None:
     monkeypatch.setattr("lasgd.core.status.weighting.EQUAL_SPEED", 0.0)
 
 
+@pytest.fixture
+def with_local_sgd(monkeypatch) -> None:
+    """Registers the custom algorithm "local_sgd" for one test."""
+    from lasgd.algorithms import registry
+    from local_sgd import LOCAL_SGD
+
+    monkeypatch.setattr(registry, "_ALGORITHMS", dict(registry._ALGORITHMS))
+    registry.add(LOCAL_SGD)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtestloop() -> None:
     gc.enable()

@@ -51,7 +51,6 @@ RUNS = {name: {"algorithm": name} for name in registry.names()} | {
         "outer_momentum": 0.5,
         "fragments": 3,
     },
-    "local_sgd, every five steps": {"algorithm": "local_sgd", "steps_per_round": 5.0},
     "lasgd, ranks diverge and recover": {"lr": 0.5, "warmup": 0.0, "batch_size": 2},
 }
 """What is run, and in what it differs from `CLUSTER`."""

@@ -62,7 +62,7 @@ class AveragingConfig:
     """
 
     algorithm_settings: Mapping[str, Any] | None = None
-    """Overrides for the algorithm's hyperparameters, such as {"outer_lr": 1.0} for "diloco"."""
+    """Overrides for the algorithm's hyperparameters, such as {"topology": "ring"} for "sgp"."""
     wire: str = field(default_factory=lambda: os.environ.get("LASGD_WIRE") or "auto")
     """The format in which "lasgd" sends averages: "fp32", "int8" or "sparse". The default is
     LASGD_WIRE, or else "auto", which adapts the format to the speed of the link."""

@@ -17,26 +17,14 @@ from quadratics import Descent, Run, decaying
 from scripted_driver import Point
 
 NAMES = registry.names()
-AGREEING = [name for name in NAMES if registry.find(name).shares_run_state]
-
-SETTINGS = {"diloco": {"outer_lr": 0.5, "outer_momentum": 0.5}, "easgd": {"pull": 0.3}}
-"""Where the defaults are not for one local step at a time, or for so few."""
 
 RATE = {"parameter_server": 0.1}
 """n workers take n updates where the others take one of their mean."""
 
-WAIT_FOR_ALL = [
-    "local_sgd",
-    "sync_sgd",
-    "post_local_sgd",
-    "diloco",
-    "overlap_local_sgd",
-    "cocod_sgd",
-    "sparseloco",
-]
+WAIT_FOR_ALL = ["sync_sgd"]
 WAIT_FOR_NEIGHBOURS = ["d_psgd", "sgp"]
-WAIT_FOR_A_SERVER = ["parameter_server", "easgd"]
-NEVER_WAIT = ["lasgd", "plain_lasgd", "osgp", "ad_psgd", "independent"]
+WAIT_FOR_A_SERVER = ["parameter_server"]
+NEVER_WAIT = ["lasgd", "plain_lasgd", "osgp", "ad_psgd"]
 
 TARGETS = [[-2.0, 1.0], [0.5, 3.0], [4.5, -1.0], [1.0, 1.0]]
 OPTIMUM = torch.tensor(TARGETS, dtype=torch.float64).mean(0)
@@ -44,7 +32,6 @@ OPTIMUM = torch.tensor(TARGETS, dtype=torch.float64).mean(0)
 
 def run(name: str, targets=TARGETS, steps: int = 120, lr=None, **options) -> Run:
     rate = RATE.get(name, 0.2)
-    options = {"settings": SETTINGS.get(name)} | options
     return Run(name, targets, steps=steps, lr=decaying(rate) if lr is None else lr, **options)
 
 
@@ -57,7 +44,7 @@ def test_every_algorithm_is_in_one_of_the_groups():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", AGREEING)
+@pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("is_slow", [False, True], ids=["fast", "slow"])
 def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(name, is_slow):
     # A message is of 80 bytes. At a server whoever waits less counts more: there the link must not
@@ -70,7 +57,7 @@ def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(nam
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", AGREEING)
+@pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize(("round_s", "steps_per_round"), [(0.1, 1), (0.2, 0.4), (3.3, 1)])
 def test_buffers_follow_training_however_closely_the_means_follow_each_other(
     name, round_s, steps_per_round, monkeypatch
@@ -98,30 +85,17 @@ def test_a_quantized_wire_format_ends_there_too_with_equal_replicas():
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.1)
 
 
-def test_independent_ranks_end_each_at_its_own_optimum():
-    ended = run("independent", steps=400)
-    torch.testing.assert_close(
-        ended.xs, torch.tensor(TARGETS, dtype=torch.float64), rtol=0, atol=1e-6
-    )
-
-
-@pytest.mark.parametrize("name", AGREEING)
+@pytest.mark.parametrize("name", NAMES)
 def test_fewer_rounds_end_there_too(name):
     ended = run(name, steps_per_round=8)
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.2)
 
 
-@pytest.mark.parametrize(
-    "name", sorted(set(NAMES) - {"diloco", "sparseloco", "overlap_local_sgd", "easgd"})
-)
+@pytest.mark.parametrize("name", NAMES)
 def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
-    """But for an outer step, an anchor or a centre, which are momentum or averages over time of one
-    replica too.
-    """
     iterates: list[torch.Tensor] = []
     ended = run(name, [[3.0, -1.0]], steps=20, lr=0.07, momentum=0.9, dtype=torch.float32)
-    alone = Run("independent", [[3.0, -1.0]], steps=40, lr=0.07, momentum=0.9, dtype=torch.float32)
     plain = torch.nn.Parameter(torch.zeros(2))
     optimizer = torch.optim.SGD([plain], lr=0.07, momentum=0.9)
     for _ in range(40):
@@ -129,7 +103,6 @@ def test_one_rank_is_torchs_sgd_with_momentum_bit_for_bit(name):
         (0.5 * (plain - torch.tensor([3.0, -1.0])).square().sum()).backward()
         optimizer.step()
         iterates.append(plain.detach().clone())
-    assert torch.equal(alone.x(0), iterates[-1])
     # Steps after the end are discarded, so at 1 s a step and 0.1 s a round the last one or two are
     # not in it.
     assert any(torch.equal(ended.x(0), iterate) for iterate in iterates[17:22])
@@ -176,19 +149,16 @@ def test_time_decides_when_synchronous_algorithms_learn_and_not_what(name):
 
     even, uneven = points([1.0] * 4, 8000.0, 0.1), points([1.0, 1.1, 0.7, 3.0], 30.0, 1.7)
     same = all(torch.equal(one, other) for one, other in zip(even, uneven, strict=True))
-    assert same == (name in SYNCHRONOUS or name == "independent")
+    assert same == (name in SYNCHRONOUS)
 
 
 # Health
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", sorted(set(AGREEING) - {"sync_sgd"}))
+@pytest.mark.parametrize("name", sorted(set(NAMES) - {"sync_sgd"}))
 def test_nan_on_one_rank_is_healed_by_the_others(name):
-    steps = 120
-    # After 5 updates: before the half of the budget in which post_local_sgd averages gradients is
-    # over, a replica with NaN stays as it is; after it the others' mean replaces it.
-    ended = run(name, steps=steps, poison=(1, steps * 3 // 4 if name == "post_local_sgd" else 5))
+    ended = run(name, poison=(1, 5))
     assert ended.works[1].updates > 5
     assert torch.isfinite(ended.xs).all()
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
@@ -198,13 +168,12 @@ def test_nan_on_one_rank_is_healed_by_the_others(name):
 # Waiting
 
 
-@pytest.mark.parametrize("name", [name for name in NEVER_WAIT if name != "independent"])
+@pytest.mark.parametrize("name", NEVER_WAIT)
 def test_a_straggler_slows_nobody_who_never_waits(name):
     slow = run(name, steps=60, step_s=[1.0, 1.0, 1.0, 4.0], network=NetworkModel(4, 30.0))
-    alone = run("independent", steps=60)
     for rank in range(3):
         steps = slow.of(rank, "compute")
-        assert steps[:40] == alone.of(rank, "compute")[:40]
+        assert steps[:40] == [(step, step + 1) for step in range(40)]
         assert slow.ranks[rank].counters.waited_s == 0
         assert not slow.of(rank, "wait")
     assert slow.steps[3] < slow.steps[0] / 3
@@ -255,18 +224,18 @@ def test_times_add_up_whoever_waits_for_whom(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", AGREEING)
+@pytest.mark.parametrize("name", NAMES)
 def test_staleness_is_counted_by_those_whose_averages_are_sent_meanwhile(name):
     tallies = [
         rank.counters
         for rank in run(name, steps=60, network=NetworkModel(4, 10.0), round_s=2.5).ranks
     ]
-    stale = {"lasgd", "plain_lasgd", "cocod_sgd", "osgp", "ad_psgd", "parameter_server"}
+    stale = {"lasgd", "plain_lasgd", "osgp", "ad_psgd", "parameter_server"}
     assert (max(counters.staleness.max_steps for counters in tallies) > 0) == (name in stale)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", AGREEING)
+@pytest.mark.parametrize("name", NAMES)
 def test_messages_are_counted_as_exchanges_and_in_bytes(name):
     ended = run(name, steps=30)
     writes = registry.find(name).uses_p2p
@@ -275,7 +244,7 @@ def test_messages_are_counted_as_exchanges_and_in_bytes(name):
         assert rank.bytes_sent > 0
 
 
-@pytest.mark.parametrize("name", AGREEING)
+@pytest.mark.parametrize("name", NAMES)
 def test_no_gradient_is_computed_and_no_update_made_after_the_end_of_the_run(name):
     ended = run(name, steps=30, step_s=[1.0, 1.1, 0.9, 2.5], steps_per_round=4)
     for rank, work in zip(ended.ranks, ended.works, strict=True):

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from helpers import alone, small_model, train_step
 from lasgd.common.errors import PeerError
-from lasgd.core.status.rank_counters import RankRequestFlags
 from scripted_driver import Point, Ranks, towards, vector
 
 
@@ -275,15 +274,3 @@ def test_local_steps_that_finish_after_the_end_of_the_run_are_discarded():
     for replica in ranks.replicas:
         replica.final.apply()
     assert [vector(m).item() for m in ranks.models] == [2.0, 2.0]
-
-
-def test_independent_ranks_end_at_their_own_share_of_the_budget_once():
-    ranks = Ranks([Point([0.0]), Point([1.0])], samples=6, algorithm="independent")
-    for _ in range(3):
-        assert ranks.run_states[0].end is None
-        ranks.step(0, towards(1.0))
-    assert ranks.run_states[0].end.name == "SAMPLES"
-    ranks.tallies[0].request(RankRequestFlags.END)
-    ranks.step(0)
-    assert ranks.run_states[0].end.name == "SAMPLES"
-    assert ranks.run_states[1].end is None

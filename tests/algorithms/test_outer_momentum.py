@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -149,7 +152,8 @@ def test_momentum_of_both_that_nobody_means_is_refused():
     found.check_momentum(0.0)
     registry.find("lasgd", {"outer_momentum": 0.98}).check_momentum(0.5)  # 0.99, split
     registry.find("lasgd").check_momentum(0.99)
-    registry.find("diloco").check_momentum(0.9)
+    own_outer_step = replace(registry.find("sgp"), settings=SimpleNamespace(outer_momentum=0.9))
+    own_outer_step.check_momentum(0.9)
 
 
 def test_a_round_that_overwrites_the_mean_and_returns_its_update_gives_the_same_momentum():

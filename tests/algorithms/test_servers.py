@@ -1,6 +1,4 @@
-"""A parameter server and an elastic centre, against their equations written out for a schedule made
-by hand.
-"""
+"""A parameter server, against its equations written out for a schedule made by hand."""
 
 from __future__ import annotations
 
@@ -83,24 +81,8 @@ def test_a_worker_that_starts_before_the_server_has_anything_is_served_when_it_h
     assert ended.of(1, "wait")[0] == (1.0, 5.0)
 
 
-@pytest.mark.parametrize("steps", [1, 3])
-@pytest.mark.parametrize("pull", [0.25, 1.0, None])
-def test_worker_and_centre_move_towards_each_other(steps, pull):
-    alpha = 0.9 / 3 if pull is None else pull
-    ended = run("easgd", steps_per_round=steps, settings={} if pull is None else {"pull": pull})
-    centre, xs = 0.0, [0.0] * 3
-    for _, rank in pushes(steps):
-        x = descended(xs[rank], TARGETS[rank], steps)
-        xs[rank], centre = x - alpha * (x - centre), centre + alpha * (x - centre)
-    for rank in range(3):
-        since = ended.steps[rank] % steps
-        assert ended.x(rank).item() == pytest.approx(
-            descended(xs[rank], TARGETS[rank], since), abs=1e-12
-        )
-
-
-@pytest.mark.parametrize("name", ["parameter_server", "easgd"])
-def test_workers_that_push_at_once_share_the_servers_link(name):
+def test_workers_that_push_at_once_share_the_servers_link():
+    name = "parameter_server"
     bytes_per_s = 100.0
     message_s = (8 + 64) / bytes_per_s  # one float64 and the head
     ended = Run(name, [[1.0]] * 4, steps=10, lr=LR, network=NetworkModel(4, bytes_per_s))

@@ -239,12 +239,8 @@ def test_a_rank_that_never_comes_is_a_peer_error():
 
 def test_a_wire_format_is_refused_where_what_it_rounds_off_would_be_lost():
     model = small_model()
-    with pytest.raises(
-        ConfigurationError, match=r"local_sgd has no error feedback .* is for lasgd"
-    ):
-        alone(
-            model, torch.optim.SGD(model.parameters(), lr=0.1), wire="int8", algorithm="local_sgd"
-        )
+    with pytest.raises(ConfigurationError, match=r"sgp has no error feedback .* is for lasgd"):
+        alone(model, torch.optim.SGD(model.parameters(), lr=0.1), wire="int8", algorithm="sgp")
 
 
 def test_what_is_no_module_is_refused():

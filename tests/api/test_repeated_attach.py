@@ -21,7 +21,7 @@ class RecordingAdamW(torch.optim.AdamW):
 
 
 @pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd"])
-@pytest.mark.usefixtures("equal_speeds")
+@pytest.mark.usefixtures("equal_speeds", "with_local_sgd")
 def test_the_second_run_steps_as_the_first_with_the_same_optimizer(algorithm):
     networks = [ScriptedNetwork(2, deliver_at_once=True) for _ in range(2)]
     models = [small_model(seed=rank) for rank in range(2)]

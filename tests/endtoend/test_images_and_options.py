@@ -13,7 +13,6 @@ import pytest
 from PIL import Image
 
 from lasgd.emulation import network_namespaces
-from lasgd.storage.run_folder.records import read_lines, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
 
@@ -199,15 +198,3 @@ def test_a_model_from_the_current_folder_trains_without_workers(tmp_path):
     record = finished(tmp_path / "run")
     assert record.world_size == len(record.ranks) == 3
     assert (record.final.top1 or 0) > 0.5  # type: ignore[union-attr]
-
-
-def test_independent_ranks_send_nothing_and_end_at_their_fraction_of_the_budget(tmp_path):
-    run(tmp_path, *DIGITS, "--samples", "2000", "--batch-size", "32", "--algorithm", "independent")
-    record = read_run(tmp_path / "run")
-    assert record.status == "finished"
-    assert record.replicas_identical is False
-    assert [rank.bytes_sent for rank in record.ranks] == [0, 0]
-    # half the budget, rounded up to whole batches
-    assert [rank.samples for rank in record.ranks] == [1024, 1024]
-    assert record.samples == 2048
-    assert read_lines(tmp_path / "run" / "metrics.jsonl")[-1]["samples"] == 2048

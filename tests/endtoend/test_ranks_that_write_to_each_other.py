@@ -46,7 +46,7 @@ def assert_complete(out: Path) -> RunRecord:
     for rank in record.ranks:
         assert rank.rounds >= 1
         # one message at least
-        assert rank.bytes_sent > BYTES * (1 / 200 if record.algorithm == "sparseloco" else 1)
+        assert rank.bytes_sent > BYTES
     assert not (out / "replicas").exists()
     return record
 

@@ -13,8 +13,8 @@ from lasgd.lab.compare import runner
 from lasgd.lab.compare.plan import first_crossing
 from lasgd.storage.run_folder.records import RunRecord, append_metrics, read_json, write_run
 
-BEST_LRS = {"lasgd": 0.1, "sync_sgd": 0.2, "local_sgd": 0.4}
-SECONDS = {"lasgd": 10.0, "sync_sgd": 40.0, "local_sgd": 20.0}
+BEST_LRS = {"lasgd": 0.1, "sync_sgd": 0.2, "sgp": 0.4}
+SECONDS = {"lasgd": 10.0, "sync_sgd": 40.0, "sgp": 20.0}
 
 
 class MadeUpRuns:
@@ -118,8 +118,8 @@ def test_a_second_command_executes_only_failed_and_new_runs(runs, capsys):
     assert row("sync_sgd") == ["-", "reached by 0 of 1", "-", "-", "-", "-"]
     runs.take()
     runs.fails = lambda options: False
-    assert compare("--algorithms lasgd,sync_sgd,local_sgd") == 0
-    assert runs.take("--algorithm") == [("sync_sgd",), ("local_sgd",)]
+    assert compare("--algorithms lasgd,sync_sgd,sgp") == 0
+    assert runs.take("--algorithm") == [("sync_sgd",), ("sgp",)]
 
 
 def test_a_failed_trial_is_not_chosen_and_an_entry_without_any_other_fails(runs):

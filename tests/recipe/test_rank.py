@@ -14,7 +14,7 @@ from lasgd.recipe.settings import TrainSettings
 from lasgd.storage.run_folder.lock import prepare_run_folder
 from lasgd.storage.run_folder.records import read_lines, read_run
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = pytest.mark.usefixtures("one_thread", "with_local_sgd")
 
 
 @pytest.fixture
@@ -28,9 +28,8 @@ def run(out, resumes=False, **changes) -> int:
         return rank.run_rank(TrainSettings(**values), out, resumes, "none")
 
 
-@pytest.mark.parametrize("algorithm", ["local_sgd", "diloco"])
-def test_the_learning_curve_has_a_point_for_each_part_of_the_budget(tmp_path, algorithm):
-    assert run(tmp_path, algorithm=algorithm, evaluations=4, checkpoints=0) == 0
+def test_the_learning_curve_has_a_point_for_each_part_of_the_budget(tmp_path):
+    assert run(tmp_path, algorithm="local_sgd", evaluations=4, checkpoints=0) == 0
     lines = read_lines(tmp_path / "metrics.jsonl")
     assert [line["samples"] for line in lines] == [40, 80, 120, 160]
     assert lines[-1]["top1"] == read_run(tmp_path).final.top1

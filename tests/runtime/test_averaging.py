@@ -20,7 +20,7 @@ from lasgd.core.agreement.run_state import EndReason, SharedRunState
 from lasgd.core.status.header import RankStatusField
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from replica_digests import wait_identical
-from scripted_driver import Point, vector
+from scripted_driver import Point
 from scripted_network import ScriptedNetwork
 
 # many ranks here leave when they have enough
@@ -747,20 +747,6 @@ def test_recorders_hear_of_every_round_and_step():
         kinds.count("round") == averaging.runtime.run_state.round + 1
     )  # and the last exact average
     assert all(ordered for _, ordered in records)
-
-
-def test_independent_ranks_never_exchange_a_vector():
-    network, models, attached = attach_points(
-        [0.0, 4.0], algorithm="independent", samples=10, lr=0.0
-    )
-    collectives = network.collectives
-    ended = raise_any(
-        wait_all([lambda r=r: train_to_the_end(r, models, attached) for r in range(2)])
-    )
-    assert network.collectives == collectives
-    assert [m.x.item() for m in models] == [0.0, 4.0]
-    assert [a.runtime.counters.local_steps for a in ended] == [5, 5]
-    assert vector(models[0]).item() == 0.0
 
 
 def test_waking_up_and_the_snapshot_count_as_part_of_a_round_so_rounds_keep_the_agreed_pace(

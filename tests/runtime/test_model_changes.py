@@ -231,6 +231,7 @@ def train_after(change, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("with_local_sgd")
 def test_other_algorithms_refuse_unfreezing():
     with pytest.raises(
         ConfigurationError, match=r"'0\.weight' was frozen when lasgd\.attach was called"

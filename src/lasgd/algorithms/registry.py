@@ -9,22 +9,7 @@ from functools import partial
 from typing import Any, Literal
 
 from lasgd.algorithms import lasgd
-from lasgd.algorithms.baselines import (
-    ad_psgd,
-    cocod_sgd,
-    d_psgd,
-    diloco,
-    easgd,
-    independent,
-    local_sgd,
-    osgp,
-    overlap_local_sgd,
-    parameter_server,
-    post_local_sgd,
-    sgp,
-    sparseloco,
-    sync_sgd,
-)
+from lasgd.algorithms.baselines import ad_psgd, d_psgd, osgp, parameter_server, sgp, sync_sgd
 from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.core import subroutines
 from lasgd.core.collectives.controller import MIN_SPARSE_ELEMENTS
@@ -144,7 +129,7 @@ class Algorithm:
     @property
     def outer_momentum(self) -> float | None:
         """The configured momentum of LASGD's corrections, or None if it is left to the rule."""
-        # DiLoCo has a setting of the same name, but applies it in its own outer step.
+        # A custom algorithm may have a setting of the same name, for an outer step of its own.
         is_lasgd = isinstance(self.settings, lasgd.AlgorithmSettings)
         return self.settings.outer_momentum if is_lasgd else None
 
@@ -194,39 +179,14 @@ _ALGORITHMS = {
             supports_elastic=True,
             must_run_after_leaving=False,
         ),
-        Algorithm("local_sgd", local_sgd.compute),
         Algorithm(
             "sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True
         ),
-        Algorithm(
-            "post_local_sgd",
-            post_local_sgd.compute,
-            settings=post_local_sgd.AlgorithmSettings(),
-            supports_uneven_steps=False,
-        ),
-        Algorithm("diloco", diloco.compute, settings=diloco.AlgorithmSettings()),
-        Algorithm(
-            "sparseloco", sparseloco.compute, settings=sparseloco.AlgorithmSettings(), uses_p2p=True
-        ),
-        Algorithm(
-            "overlap_local_sgd",
-            overlap_local_sgd.compute,
-            settings=overlap_local_sgd.AlgorithmSettings(),
-        ),
-        Algorithm("cocod_sgd", cocod_sgd.compute),
         _p2p_algorithm(d_psgd),
         _p2p_algorithm(sgp),
         _p2p_algorithm(osgp),
         _p2p_algorithm(ad_psgd),
         _p2p_algorithm(parameter_server),
-        _p2p_algorithm(easgd),
-        Algorithm(
-            "independent",
-            independent.compute,
-            independent.communicate,
-            shares_run_state=False,
-            must_run_after_leaving=False,
-        ),
     )
 }
 

@@ -90,7 +90,7 @@ class ComparisonOptions(BaseModel):
     algorithms: StringList = Field(
         default=[DEFAULT_ALGORITHMS],
         description="Algorithms, separated by commas. Each may have settings of its own, as in "
-        "lasgd,local_sgd:steps-per-round=10. The entry `alone` is one machine by itself.",
+        "lasgd,sgp:steps-per-round=10. The entry `alone` is one machine by itself.",
     )
     condition: StringList = ["fast"]
     """Emulated slowdowns, as in `lasgd train --help`. Repeat the option for several conditions."""

@@ -48,11 +48,7 @@ _FIELDS_BY_GROUP = (
     (HARDWARE, "device nodes precision channels_last compile averages_on"),
     (ELASTIC, "elastic max_restarts timeout_s start_timeout_s"),
     (AVERAGING, "wire fragments steps_per_round outer_momentum"),
-    (
-        BASELINES,
-        "outer_lr top_k error_decay pull anchor_momentum synchronous_fraction staleness_aware "
-        "topology",
-    ),
+    (BASELINES, "staleness_aware topology"),
     (EMULATION, "condition"),
 )
 

@@ -93,13 +93,6 @@ def header_rounds(replica: Replica, run_state: SharedRunState) -> Requests:
         run_state.agree(outcome)
 
 
-def pull_towards(target: Tensor, sent: AllReduceInput, pull: float) -> AllReduceResult:
-    """Returns s + pull (target - s) for the snapshot s, to be passed to `replica.correct`."""
-    if not sent.weight:
-        pull = 1.0  # the replica has NaN or Inf, so the target replaces it
-    return AllReduceResult(sent.values.clone().lerp_(target, pull))
-
-
 class WeightedMean:
     """Accumulates the weighted mean of a few ranks' tensors as they arrive."""
 

@@ -232,7 +232,7 @@ def run_warnings(run: RunRecord) -> list[str]:
             "the throughput of this run is unreliable. Use a longer step=, a smaller model or "
             "fewer ranks."
         )
-    if run.replicas_identical is False and run.algorithm != "independent":
+    if run.replicas_identical is False:
         messages.append("the replicas differ at the end. This is a bug in lasgd, please report it.")
     if run.skipped_images:
         images = format_count(len(run.skipped_images), "image")

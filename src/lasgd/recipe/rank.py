@@ -155,7 +155,7 @@ def _save_snapshot(
     if has_mean or settings.nodes is not None:  # all ranks of a node must make the same call
         weights = averaging.mean_weights()
     # One replica of a baseline, such as gossip, can be much worse than the mean of all.
-    needs_all_ranks = settings.algorithm not in ("lasgd", "sync_sgd", "independent")
+    needs_all_ranks = settings.algorithm not in ("lasgd", "sync_sgd")
     if needs_all_ranks or averaging.is_leader:
         evaluation.save_snapshot(
             out, weights, number, stats.samples, averaging.rank, wall_s=stats.elapsed_s

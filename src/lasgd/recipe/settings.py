@@ -36,9 +36,8 @@ BUDGETS = ("samples", "epochs", "seconds")
 """The settings that give the length of a run. At most one is set, and it may grow on resume."""
 
 _ALGORITHM = (
-    "Distributed training algorithm: ad_psgd, cocod_sgd, d_psgd, diloco, easgd, independent, "
-    "lasgd, local_sgd, osgp, overlap_local_sgd, parameter_server, plain_lasgd, post_local_sgd, "
-    "sgp, sparseloco or sync_sgd (docs/reference/baselines.md)."
+    "Distributed training algorithm: ad_psgd, d_psgd, lasgd, osgp, parameter_server, plain_lasgd, "
+    "sgp or sync_sgd (docs/reference/baselines.md)."
 )
 
 
@@ -103,23 +102,8 @@ class TrainSettings(BaseModel):
     steps_per_round: Literal["auto"] | Annotated[float, Field(gt=0, le=1e6)] = "auto"
     """Local steps between averaging rounds. lasgd counts the fastest ranks' steps and waits at
     most 30 s. `auto` means 1, and for lasgd up to 3 if rounds take CPU time from training."""
-    outer_lr: Positive | None = None
-    """Learning rate of the outer step. Default: 0.7 (diloco), 1 (sparseloco)."""
-    top_k: Annotated[int, Field(ge=1, le=4096)] | None = None
-    """Number of entries that sparseloco sends out of every 4,096. Default: 64."""
-    error_decay: Annotated[float, Field(ge=0, le=1)] | None = None
-    """Factor by which sparseloco multiplies its unsent updates in every round. Default: 0.95."""
     outer_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
-    """Outer momentum, applied to the averaged model. Default: derived from --momentum (lasgd), 0.9
-    (diloco)."""
-    pull: Annotated[float, Field(gt=0, le=1)] | None = None
-    """Fraction by which replicas move to overlap_local_sgd's anchor (default: 0.6) or easgd's
-    center (0.9 / ranks)."""
-    anchor_momentum: Annotated[float, Field(ge=0, lt=1)] | None = None
-    """Momentum of the anchor of overlap_local_sgd. Default: 0.7."""
-    synchronous_fraction: Annotated[float, Field(ge=0, le=1)] | None = None
-    """Fraction of the budget after which post_local_sgd switches from synchronous to local SGD.
-    Default: 0.5."""
+    """Outer momentum of lasgd, applied to the averaged model. Default: derived from --momentum."""
     staleness_aware: bool | None = None
     """Make parameter_server divide each update by its staleness. Default: no."""
     topology: Literal["ring", "complete", "exponential"] | None = None
@@ -262,17 +246,7 @@ class SimulationSettings(TrainSettings):
         return parse_condition("+".join(terms))
 
 
-_ALGORITHM_SPECIFIC = (
-    "outer_lr",
-    "top_k",
-    "error_decay",
-    "outer_momentum",
-    "pull",
-    "anchor_momentum",
-    "synchronous_fraction",
-    "staleness_aware",
-    "topology",
-)
+_ALGORITHM_SPECIFIC = ("outer_momentum", "staleness_aware", "topology")
 """Settings that only some algorithms have. None stands for the algorithm's default."""
 
 MAY_DIFFER = frozenset(

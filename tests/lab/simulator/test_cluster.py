@@ -138,17 +138,12 @@ def test_synchronous_sgd_waits_for_the_slowest_rank_and_the_network_in_every_ste
     assert run.ranks[2].counters.waited_s == pytest.approx(0.5 * run.cluster.rounds)
 
 
+@pytest.mark.usefixtures("with_local_sgd")
 def test_local_sgd_waits_once_in_h_steps():
     run = Run("local_sgd", timed(2), 1.0, 2.0, samples=24, steps_per_round=3)
     assert run.of(0, "round") == [(3.0, 5.0), (8.0, 10.0), (13.0, 15.0), (18.0, 20.0)]
     assert [rank.counters.local_steps for rank in run.ranks] == [12, 12]
     assert run.run_states[0].end is EndReason.SAMPLES
-
-
-def test_independent_ranks_end_each_at_its_own_share():
-    run = Run("independent", timed(2), [1.0, 3.0], 1.0, samples=20)
-    assert [rank.left_s for rank in run.ranks] == [10.0, 30.0]
-    assert not run.of(0, "round")
 
 
 def test_fragments_shorten_a_round_by_their_share():
@@ -225,7 +220,8 @@ def test_what_the_registry_says_of_gradients_is_what_the_coroutine_requests(name
 # Values
 
 
-@pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd", "independent"])
+@pytest.mark.parametrize("algorithm", ["lasgd", "local_sgd", "sync_sgd"])
+@pytest.mark.usefixtures("with_local_sgd")
 def test_one_rank_is_plain_sgd_bit_for_bit(algorithm):
     target = torch.tensor([3.0, -1.0, 0.5])
     model = Point(torch.tensor([0.1, 0.2, 0.3]), torch.float32)

@@ -37,13 +37,12 @@ def step_s(config: SimulationConfig) -> float:
     [
         ("sync_sgd", "fp32", 0.1),
         ("local_sgd", "fp32", 0.1),
-        ("cocod_sgd", "fp32", 0.1),
         ("d_psgd", "fp32", 0.1),
         ("lasgd", "fp32", 0.2),
         ("lasgd", "int8", 0.3),
-        ("independent", "fp32", 0.0),
     ],
 )
+@pytest.mark.usefixtures("with_local_sgd")
 def test_a_step_is_longer_by_the_cpu_time_of_its_round(algorithm, wire, cost_s):
     assert step_s(plan(algorithm, wire=wire)) == pytest.approx(1 + cost_s, abs=0.02)
 

@@ -123,6 +123,7 @@ def test_overlap_never_costs_time_and_never_saves_more_than_the_backward_pass(ro
     )
 
 
+@pytest.mark.usefixtures("with_local_sgd")
 def test_averages_of_replicas_overlap_with_nothing():
     together = [
         seconds_per_step(2.0, buckets, algorithm="local_sgd") for buckets in (BUCKETS, NO_OVERLAP)

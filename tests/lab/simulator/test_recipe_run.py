@@ -235,15 +235,14 @@ def test_every_algorithm_leaves_a_folder_that_says_how_far_apart_the_replicas_we
 ):
     changes = {"condition": "link=50mbit+step=100ms", "evaluations": 4, "samples": 360, "lr": 0.01}
     record = run(tmp_path / "run", algorithm=algorithm, **changes)
-    agrees = registry.find(algorithm).shares_run_state
-    assert record.replicas_identical is agrees
+    assert record.replicas_identical is True
     lines = read_lines(tmp_path / "run" / "metrics.jsonl")
-    assert len(lines) >= (3 if agrees else 1)
+    assert len(lines) >= 3
     assert all(line["consensus"] >= 0 for line in lines)
-    assert (lines[-1]["consensus"] < 1e-6) == agrees
-    if algorithm in ("lasgd", "d_psgd", "sgp", "osgp", "ad_psgd", "easgd", "parameter_server"):
+    assert lines[-1]["consensus"] < 1e-6
+    if algorithm in ("lasgd", "d_psgd", "sgp", "osgp", "ad_psgd", "parameter_server"):
         assert lines[0]["consensus"] > 1e-3
     for rank in record.ranks:
         counted = rank.staleness_steps.histogram
         assert max(counted, default=0) == rank.staleness_steps.max
-        assert rank.rounds > 0 or not agrees
+        assert rank.rounds > 0

@@ -13,7 +13,7 @@ from lasgd.lab.simulator.recipe_run import consensus_distance, mean_replica, sha
 from quadratics import Run
 
 TARGETS = [[-2.0, 1.0], [0.5, 3.0], [4.5, -1.0], [1.0, 1.0]]
-WAIT_FOR_ALL = ["local_sgd", "sync_sgd", "post_local_sgd", "diloco"]
+WAIT_FOR_ALL = ["local_sgd", "sync_sgd"]
 WRITING = [name for name in registry.names() if registry.find(name).uses_p2p]
 
 
@@ -30,12 +30,13 @@ class WatchedRun(Run):
 
 
 @pytest.mark.parametrize("name", WAIT_FOR_ALL)
+@pytest.mark.usefixtures("with_local_sgd")
 def test_where_all_wait_for_each_other_the_replica_is_kept_as_the_next_gradient_finds_it(name):
     for mean, xs in WatchedRun(name, steps_per_round=2).kept:
         assert all(torch.equal(mean, x) for x in xs)
 
 
-@pytest.mark.parametrize("name", [*WRITING, "plain_lasgd", "cocod_sgd", "overlap_local_sgd"])
+@pytest.mark.parametrize("name", [*WRITING, "plain_lasgd"])
 def test_without_a_latest_mean_the_mean_of_all_replicas_of_one_moment_is_kept(name):
     for mean, xs in WatchedRun(name, step_s=[1.0, 1.3, 0.8, 3.0]).kept:
         torch.testing.assert_close(mean, xs.mean(0), rtol=0, atol=1e-14)

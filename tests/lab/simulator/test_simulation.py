@@ -95,19 +95,6 @@ def test_on_a_fast_network_auto_leaves_the_vector_whole_but_for_outer_momentum(
     assert fragments_of(simulate(fast)) == fragments
 
 
-def test_without_communication_ranks_keep_their_own_throughput_to_the_last():
-    outcome = simulate(plan("independent", compute=StepTimes(0.1, {3: 4.0})))
-    assert steps_per_s(outcome) == pytest.approx(3 / 0.1 + 1 / 0.4)
-    assert max(rank.left_s for rank in outcome.ranks) == pytest.approx(60 * 0.4), (
-        "the straggler takes as many steps, and is the last to end"
-    )
-    assert (
-        outcome.rounds,
-        wait_fraction(outcome),
-        outcome.ranks[0].counters.staleness.mean_steps,
-    ) == (0, 0.0, 0.0)
-
-
 def test_lasgd_keeps_the_throughput_of_ranks_that_do_not_communicate():
     compute = StepTimes(0.1, {3: 4.0})
     outcome = simulate(plan("lasgd", compute=compute, network=NetworkModel(4, 1e5), steps=400))
@@ -175,7 +162,7 @@ def serialized_trace(given: SimulationConfig) -> bytes:
     counts = [
         (dataclasses.asdict(rank.counters), rank.bytes_sent, rank.left_s) for rank in outcome.ranks
     ]
-    assert events or given.algorithm.name == "independent"
+    assert events
     return json.dumps(
         [
             events,

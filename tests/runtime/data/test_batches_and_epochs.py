@@ -302,6 +302,7 @@ def test_the_run_goes_on_after_an_evaluation_in_inference_mode():
 
 @pytest.mark.filterwarnings("ignore:local_sgd keeps no mean")
 @pytest.mark.parametrize("algorithm", ["local_sgd", "sync_sgd"])
+@pytest.mark.usefixtures("with_local_sgd")
 def test_algorithms_that_wait_in_their_steps_have_a_mean_after_every_epoch(algorithm):
     models, optimizers, averagings = attached(2, algorithm=algorithm)
 

@@ -24,6 +24,8 @@ from lasgd.core.agreement.run_state import EndReason
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices
 
+pytestmark = pytest.mark.usefixtures("with_local_sgd")
+
 WAITING = ["local_sgd", "sync_sgd"]
 
 
@@ -165,7 +167,7 @@ def test_a_failed_round_is_raised_where_the_training_thread_waits_for_it(algorit
         assert "the link is cut" in str(error)
 
 
-@pytest.mark.parametrize("algorithm", ["overlap_local_sgd", "cocod_sgd"])
+@pytest.mark.parametrize("algorithm", ["d_psgd", "sgp"])
 def test_the_last_exact_average_comes_after_the_end_and_is_not_waited_for(algorithm):
     waited_s = {}
 

@@ -147,7 +147,7 @@ def test_nobody_waits_where_exchanges_go_on_in_the_background(algorithm):
     assert all(averaging.runtime.counters.exchanges for _, averaging in ended)
 
 
-@pytest.mark.parametrize("algorithm", ["d_psgd", "sgp", "parameter_server", "easgd"])
+@pytest.mark.parametrize("algorithm", ["d_psgd", "sgp", "parameter_server"])
 def test_waiting_for_a_message_is_counted(algorithm):
     def loop(r, model, averaging, optimizer):
         while not averaging.finished:
@@ -184,20 +184,20 @@ def test_settings_of_another_algorithm_are_refused():
         "group": ScriptedNetwork(1, deliver_at_once=True).group(0),
     }
     with pytest.raises(
-        ConfigurationError, match="outer_lr is not a setting of ad_psgd, but of diloco"
+        ConfigurationError, match="outer_momentum is not a setting of ad_psgd, but of lasgd"
     ):
         lasgd.attach(
             model,
             optimizer,
             algorithm="ad_psgd",
-            **attach_arguments(algorithm_settings={"outer_lr": 1.0}, **options),
+            **attach_arguments(algorithm_settings={"outer_momentum": 0.5}, **options),
         )
-    with pytest.raises(ConfigurationError, match="Did you mean 'outer_lr'"):
+    with pytest.raises(ConfigurationError, match="Did you mean 'outer_momentum'"):
         lasgd.attach(
             model,
             optimizer,
-            algorithm="diloco",
-            **attach_arguments(algorithm_settings={"outer_rl": 1.0}, **options),
+            algorithm="lasgd",
+            **attach_arguments(algorithm_settings={"outer_momentun": 0.5}, **options),
         )
     with pytest.raises(
         ConfigurationError, match=r"topology 'rong' is not known.*Did you mean 'ring'"
@@ -208,12 +208,12 @@ def test_settings_of_another_algorithm_are_refused():
             algorithm="sgp",
             **attach_arguments(algorithm_settings={"topology": "rong"}, **options),
         )
-    with pytest.raises(ConfigurationError, match="outer_lr should be above 0"):
+    with pytest.raises(ConfigurationError, match="outer_momentum should be from 0 to below 1"):
         lasgd.attach(
             model,
             optimizer,
-            algorithm="diloco",
-            **attach_arguments(algorithm_settings={"outer_lr": 0}, **options),
+            algorithm="lasgd",
+            **attach_arguments(algorithm_settings={"outer_momentum": 1}, **options),
         )
 
 

@@ -323,12 +323,6 @@ def test_a_run_that_is_stopped_within_an_epoch_resumes_within_it(tmp_path):
     assert (train(stopped_epoch=1), train(stopped_epoch=None)) == ([0, 1], [1, 2])
 
 
-def test_independent_replicas_are_not_resumed_from_one_of_them(disks):
-    raise_any(launch(disks[:1], stop_at=20))
-    for error in launch(disks[:2], algorithm="independent"):
-        assert "a run of independent cannot be resumed" in str(error)
-
-
 def test_a_checkpoint_that_is_larger_than_the_free_memory_is_not_received(disks, monkeypatch):
     raise_any(launch(disks[:1], stop_at=20))
     monkeypatch.setattr(transfer, "available_memory_bytes", lambda: 100)

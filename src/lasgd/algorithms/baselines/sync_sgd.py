@@ -28,13 +28,8 @@ from lasgd.core.model.replica import Replica
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:
     """Takes synchronous data-parallel steps until the run ends."""
     while run_state.end is None:
-        yield from step(replica, run_state)
-
-
-def step(replica: Replica, run_state: SharedRunState) -> Requests:
-    """Computes a gradient, averages it over all ranks and takes one optimizer step."""
-    yield ComputeGradient()
-    outcome = yield AllReduceMean(replica.gradient())
-    run_state.agree(outcome)
-    replica.set_gradient(outcome)
-    yield StepOptimizer()
+        yield ComputeGradient()
+        outcome = yield AllReduceMean(replica.gradient())
+        run_state.agree(outcome)
+        replica.set_gradient(outcome)
+        yield StepOptimizer()

@@ -87,8 +87,7 @@ def build_record(
     record.counted = dict(run_state.membership.samples_by_rank)
     record.health = health_events(run_state)
     record.members = member_events(run_state)
-    if record.algorithm != "independent":  # whose ranks do not exchange their sample counts
-        record.samples = run_state.samples
+    record.samples = run_state.samples
     return record
 
 

@@ -1,0 +1,22 @@
+"""Local SGD, as a custom algorithm that blocks: its `compute` coroutine averages the replicas."""
+
+from __future__ import annotations
+
+from lasgd.algorithms.registry import Algorithm
+from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.core.collectives.requests import AllReduceMean, Requests
+from lasgd.core.model.replica import Replica
+from lasgd.core.subroutines import local_steps
+
+
+def compute(replica: Replica, run_state: SharedRunState) -> Requests:
+    """Alternates a fixed number of local steps with a blocking average of the whole model."""
+    while run_state.end is None:
+        yield from local_steps(run_state.local_steps_between_rounds)
+        fragment = replica.next_fragment()
+        outcome = yield AllReduceMean(replica.snapshot(fragment))
+        run_state.agree(outcome)
+        replica.overwrite(fragment, outcome)
+
+
+LOCAL_SGD = Algorithm("local_sgd", compute)
