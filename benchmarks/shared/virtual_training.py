@@ -94,11 +94,11 @@ def train_timed(
             hooks=optimizer_hooks(loop.optimizers, counters),
         )
         replicas.append(replica)
-    cluster, run_states = build_cluster(simulation, replicas, loops)
+    cluster, run_state = build_cluster(simulation, replicas, loops)
     if simulation.adapts_steps:
         for loop, replica in zip(loops, replicas, strict=True):
-            adapt_optimizers(loop.optimizers, replica, run_states[0], simulation.algorithm)
+            adapt_optimizers(loop.optimizers, replica, run_state, simulation.algorithm)
     cluster.run()
-    if run_states[0].end is EndReason.DIVERGED:
+    if run_state.end is EndReason.DIVERGED:
         return None, 0.0
     return loops[0].model, cluster.ended_s or 0.0

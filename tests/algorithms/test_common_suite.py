@@ -51,7 +51,7 @@ def test_every_algorithm_ends_at_the_optimum_of_the_mean_with_equal_replicas(nam
     # make much of it.
     network = NetworkModel(4, 8000.0 if name in WAIT_FOR_A_SERVER else 40.0, latency_s=0.01)
     ended = run(name, network=network, round_s=1.7) if is_slow else run(name)
-    assert ended.run_states[0].end is EndReason.SAMPLES
+    assert ended.run_state.end is EndReason.SAMPLES
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(ended.x(0), OPTIMUM, rtol=0, atol=0.1)
 

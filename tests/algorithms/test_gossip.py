@@ -138,7 +138,7 @@ def test_ad_psgd_never_deadlocks_and_loses_nothing_at_its_end(
         settings={"topology": name},
     )
     assert all(rank.left_s is not None for rank in ended.ranks)
-    assert ended.run_states[0].end is not None
+    assert ended.run_state.end is not None
     assert all(torch.equal(ended.x(0), x) for x in ended.xs)
     torch.testing.assert_close(
         ended.x(0), torch.tensor(start, dtype=torch.float64).mean(0), rtol=0, atol=1e-13

@@ -141,15 +141,12 @@ class Run:
             )
             for replica, work, duration in zip(self.replicas, self.works, each, strict=True)
         ]
-        self.run_states = [
-            SharedRunState(n, n * steps, steps_per_round, wire=wire)
-            for _ in range(1 if text.shares_run_state else n)
-        ]
+        self.run_state = SharedRunState(n, n * steps, steps_per_round, wire=wire)
         self.trace: list[tuple[int, str, float, float]] = []
         self.cluster = SimulatedCluster(
             text,
             self.ranks,
-            self.run_states,
+            self.run_state,
             CommunicationModel(
                 lambda n_bytes, _: round_s * (n_bytes / self.models[0].x.nbytes),
                 network or NetworkModel(n, math.inf),

@@ -40,9 +40,6 @@ class Algorithm:
     """The coroutine that handles point-to-point messages in the background, if any."""
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
-    shares_run_state: bool = True
-    """True if ranks share progress through the status header and finish together. Otherwise each
-    rank stops by itself."""
     supports_fragments: bool = False
     """True if the model can be averaged one fragment per round. Otherwise it is always averaged
     whole."""

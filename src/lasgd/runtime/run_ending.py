@@ -95,8 +95,6 @@ class RunEnding:
     def _end_local_steps(self) -> None:
         """Tells the other ranks that this rank takes no more steps."""
         self._counters.record_loop_end()
-        if not self._algorithm.shares_run_state:
-            self._run_state.update_locally(self._counters)
         # A rank that has never stepped must still take part in rounds.
         for component in self._workers.components:
             component.begin()
@@ -152,7 +150,7 @@ class RunEnding:
         plan = self._plan
         if self._workers.ddp is not None:
             self._workers.ddp.wait_equal_buffers()
-        elif self._algorithm.shares_run_state and plan.role.is_member:
+        elif plan.role.is_member:
             has_stepped = self._counters.local_steps > 0
             layout = self._replica.layout
             model = plan.role.averaged

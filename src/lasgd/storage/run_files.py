@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.runtime.membership.initial_sync import unique_state
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.run_plan import RunPlan
@@ -139,11 +138,6 @@ class CheckpointedRunFiles(RecordedRunFiles):
 
     def wait_checkpoint(self, plan: RunPlan) -> None:
         """Gets the newest checkpoint of any member. Raises ConfigurationError and PeerError."""
-        if not plan.algorithm.shares_run_state and plan.group.world_size > 1:
-            raise ConfigurationError(
-                f"a run of {plan.algorithm.name} cannot be resumed, because a checkpoint holds "
-                "only one of its models. Start a new run in another folder"
-            )
         known = unique_state(plan.role.averaged).values()
         timeout_s = plan.config.start_timeout_s
         self._newest = wait_newest(plan.group, self._checkpoints, known, timeout_s, self.warn)

@@ -248,17 +248,6 @@ def test_a_round_comes_sooner_where_the_time_is_nearly_up():
     assert run_state.pace.round_interval_s == pytest.approx(2.0)  # not 100 steps of 0.1 s
 
 
-def test_ranks_that_agree_on_nothing_end_by_their_own_clock():
-    run_state, counters = SharedRunState(2, samples=None, seconds=1.0), RankCounters(batch_size=1)
-    counters.start_clock(50.0)
-    counters.count_step(50.6)
-    run_state.update_locally(counters)
-    assert run_state.end is None
-    counters.count_step(51.0)
-    run_state.update_locally(counters)
-    assert run_state.end is EndReason.SAMPLES
-
-
 def test_a_resumed_run_continues_counting_its_seconds():
     counters = RankCounters(batch_size=1)
     counters.continue_clock(7.0)

@@ -77,7 +77,7 @@ def test_simulated_ranks_reach_the_optimum_of_equally_weighted_shards(
         replica = Replica(model, RankCounters(1, rank), keeps_mean=algorithm.keeps_mean)
         ranks.append(SimulatedRank(replica, repeat(step_s), work))
     communication = CommunicationModel(lambda *_: 0.1, NetworkModel(2, math.inf))
-    SimulatedCluster(algorithm, ranks, [run_state], communication).run()
+    SimulatedCluster(algorithm, ranks, run_state, communication).run()
     assert torch.equal(models[0].x, models[1].x)
     # about one step of the slow rank
     assert models[0].x.tolist() == pytest.approx([optimum] * 4, abs=0.3)

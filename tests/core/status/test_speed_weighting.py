@@ -178,6 +178,6 @@ def test_simulated_ranks_descend_a_slope_as_fast_as_the_fastest_one_alone(wire, 
         replica = Replica(models[rank], RankCounters(1, rank), keeps_mean=True)
         ranks.append(SimulatedRank(replica, repeat(step_s), work))
     communication = CommunicationModel(lambda *_: 0.1, NetworkModel(4, math.inf))
-    SimulatedCluster(algorithm, ranks, [run_state], communication).run()
+    SimulatedCluster(algorithm, ranks, run_state, communication).run()
     assert all(torch.equal(model.x, models[0].x) for model in models)
     assert models[0].x.tolist() == pytest.approx([share * fast_steps] * 4, rel=0.05)

@@ -58,10 +58,7 @@ class Run:
     ):
         text = registry.find(algorithm, settings)
         n = len(replicas)
-        self.run_states = [
-            SharedRunState(n, samples, **pace_options)
-            for _ in range(1 if text.shares_run_state else n)
-        ]
+        self.run_state = SharedRunState(n, samples, **pace_options)
         self.trace: list[tuple] = []
         self.ranks = [
             SimulatedRank(
@@ -77,7 +74,7 @@ class Run:
         self.cluster = SimulatedCluster(
             text,
             self.ranks,
-            self.run_states,
+            self.run_state,
             CommunicationModel(
                 seconds,
                 NetworkModel(n, 4 / 3 * vector_bytes / round_s) if text.uses_p2p else None,
@@ -143,7 +140,7 @@ def test_local_sgd_waits_once_in_h_steps():
     run = Run("local_sgd", timed(2), 1.0, 2.0, samples=24, steps_per_round=3)
     assert run.of(0, "round") == [(3.0, 5.0), (8.0, 10.0), (13.0, 15.0), (18.0, 20.0)]
     assert [rank.counters.local_steps for rank in run.ranks] == [12, 12]
-    assert run.run_states[0].end is EndReason.SAMPLES
+    assert run.run_state.end is EndReason.SAMPLES
 
 
 def test_fragments_shorten_a_round_by_their_share():
@@ -163,7 +160,7 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
     cluster = SimulatedCluster(
         Algorithm("quits", _five_steps, quits),
         ranks,
-        [run_state],
+        run_state,
         CommunicationModel(lambda *_: 1.0),
     )
     with pytest.raises(InternalError, match=r"ranks 0, 2 in round 1 wait for rank 1\."):
@@ -174,11 +171,11 @@ def test_ranks_that_wait_for_each_other_for_ever_are_reported_not_waited_for():
 def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
     text = registry.find(algorithm)
     ranks = [SimulatedRank(replica, repeat(1.0), Idle()) for replica in timed(3)]
-    run_states = [SharedRunState(3, 30) for _ in range(1 if text.shares_run_state else 3)]
+    run_state = SharedRunState(3, 30)
     cluster = SimulatedCluster(
         text,
         ranks,
-        run_states,
+        run_state,
         CommunicationModel(lambda *_: 0.5, NetworkModel(3, 100.0)),
     )
     cluster.run()
@@ -211,7 +208,7 @@ def test_what_the_registry_says_of_gradients_is_what_the_coroutine_requests(name
     )
     run = Run(name, timed(2), 1.0, 0.1, samples=20)
     rounds = [request.sent for request in asked if not request.exact]
-    assert bool(rounds) == (run.run_states[0].round > 0)
+    assert bool(rounds) == (run.run_state.round > 0)
     assert registry.find(name).averages_gradients == (
         bool(rounds) and all(sent.is_gradient for sent in rounds)
     )

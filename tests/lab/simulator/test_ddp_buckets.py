@@ -71,9 +71,7 @@ def seconds_per_step(
     ]
     run_state = SharedRunState(len(steps), 20 * len(steps))
     seconds = lambda n_bytes, _: round_s * n_bytes / vector.nbytes  # noqa: E731
-    cluster = SimulatedCluster(
-        text, ranks, [run_state], CommunicationModel(seconds, buckets=buckets)
-    )
+    cluster = SimulatedCluster(text, ranks, run_state, CommunicationModel(seconds, buckets=buckets))
     cluster.run()
     assert ranks[0].left_s is not None
     return ranks[0].left_s / ranks[0].counters.local_steps

@@ -137,7 +137,7 @@ def run(
     cluster = SimulatedCluster(
         Algorithm("writes", compute, subroutines.header_rounds, exchange, uses_p2p=True),
         ranks,
-        [SharedRunState(n, samples)],
+        SharedRunState(n, samples),
         CommunicationModel(lambda *_: 0.0, network or NetworkModel(n, 100.0)),
         lambda *event: trace.append(event),
     )

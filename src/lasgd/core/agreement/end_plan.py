@@ -17,7 +17,7 @@ import numpy as np
 from lasgd.common.errors import ConfigurationError
 from lasgd.core.status.header import RankStatusField, has_health, has_mean, is_requested
 from lasgd.core.status.health import Health
-from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
+from lasgd.core.status.rank_counters import RankRequestFlags
 
 UNLIMITED_SAMPLES = 10**15
 """The budget of a run whose end only its program knows."""
@@ -114,17 +114,6 @@ class EndPlan:
             self.reason = EndReason.EARLY
         elif _have_all_finished(table) and not awaits_progress:
             self.reason = EndReason.LEFT
-
-    def decide_locally(self, counters: RankCounters, is_budget_used: bool) -> None:
-        """Ends the run if this rank's `counters` call for it. For ranks that never communicate."""
-        if counters.has_requested(RankRequestFlags.END):
-            self.reason = EndReason.STOP
-        elif counters.has_left:
-            self.reason = EndReason.LEFT
-        elif is_budget_used:
-            self.reason = EndReason.SAMPLES
-        elif counters.has_requested(RankRequestFlags.FINISH):
-            self.reason = EndReason.EARLY
 
     def limit_final_average(self, exact_average_s: float, elapsed_s: float) -> None:
         """Replaces the exact final average with the latest mean if it would take too long."""

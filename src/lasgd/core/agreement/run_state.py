@@ -24,8 +24,8 @@ Ranks may have different systems and versions of Python. Decisions therefore use
 that round alike everywhere: `math.fsum` and `math.sqrt`, but not `sum`, `**` or `math.exp`.
 
 Between rounds, all members make the same calls, such as `set_members`. A joining rank loads a
-member's `state_dict` instead of the tables that it has missed. Only `end_now` and `update_locally`
-act on what a single rank knows.
+member's `state_dict` instead of the tables that it has missed. Only `end_now` acts on what a
+single rank knows.
 
 core/status/header.py defines the columns of the table, and has the functions that read them.
 """
@@ -341,14 +341,6 @@ class SharedRunState:
     def has_final_average(self) -> bool:
         """Whether the run has ended in a way after which all ranks compute the final average."""
         return self.end_plan.has_final_average
-
-    def update_locally(self, counters: RankCounters) -> None:
-        """Updates the state from this rank's `counters`, in a run whose ranks never communicate."""
-        if self.end is not None:
-            return
-        self.samples = self.resumed_samples + counters.samples * self.world_size
-        self.elapsed_s = counters.elapsed_s
-        self.end_plan.decide_locally(counters, self.progress >= 1)
 
     def end_now(self, reason: EndReason) -> None:
         """Ends the run on this rank, for a reason that no status table shows."""

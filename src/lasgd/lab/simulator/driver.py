@@ -95,15 +95,14 @@ class SimulatedCluster:
         self,
         algorithm: Algorithm,
         ranks: Sequence[SimulatedRank],
-        run_states: Sequence[SharedRunState],
+        run_state: SharedRunState,
         communication: CommunicationModel,
         record: TimelineCallback | None = None,
         on_round: Callable[[], None] | None = None,
     ):
         """Creates a cluster whose virtual time starts at 0.
 
-        `run_states` tracks progress and schedule. It has one element for all ranks, or one per rank
-        if they never communicate.
+        `run_state` tracks the progress and the schedule of all ranks.
 
         `record` receives the timeline, and `on_round` is called after each round during training.
         """
@@ -111,12 +110,11 @@ class SimulatedCluster:
         self.ranks = ranks
         self.rounds = 0
         self.ended_s: float | None = None
-        """The virtual time at which training ended. If ranks train independently, it is the time at
-        which the first rank ended."""
+        """The virtual time at which training ended."""
         self.average_s = 0.0
         """The virtual time from the end of training until the final average was complete."""
         self._algorithm = algorithm
-        self._run_states = run_states
+        self._run_state = run_state
         self._communication = communication
         self._record = record
         self._on_round = on_round
@@ -125,7 +123,7 @@ class SimulatedCluster:
         self._communicate: list[RankCoroutine] = []
         self._exchange: list[RankCoroutine] = []
         self._p2p: P2PRequestHandler | None = None
-        self._all_reduce = InMemoryAllReduce(ranks, run_states[0])
+        self._all_reduce = InMemoryAllReduce(ranks, run_state)
         # The coroutines that have joined the next all-reduce, by rank.
         self._joined: dict[int, RankCoroutine] = {}
         self._all_reduce_bytes_sent = 0  # per rank
@@ -177,7 +175,7 @@ class SimulatedCluster:
             return []
         coroutines = []
         for index, rank in enumerate(self.ranks):
-            run_state = self._run_states[index % len(self._run_states)]
+            run_state = self._run_state
             if self._algorithm.communicate is None:
                 # Without a communicator, ranks may read a round's result at different times.
                 run_state = PerRankRunState(run_state)

@@ -218,7 +218,7 @@ class SimulatedRun:
         self._timelines = [Timeline(rank, MAX_TIMELINE_INTERVALS // ranks) for rank in range(ranks)]
         self._evaluations = 0
         self._replicas = [self._create_replica(rank) for rank in range(ranks)]
-        self._cluster, self._run_states = build_cluster(
+        self._cluster, self._run_state = build_cluster(
             self._simulation,
             self._replicas,
             self._trainers,
@@ -229,7 +229,7 @@ class SimulatedRun:
         if self._simulation.adapts_steps:
             for trainer, replica in zip(self._trainers, self._replicas, strict=True):
                 override = adapt_optimizers(
-                    [trainer.optimizer], replica, self._run_states[0], self._simulation.algorithm
+                    [trainer.optimizer], replica, self._run_state, self._simulation.algorithm
                 )
                 self._describe_rule = override.describe
 
@@ -267,7 +267,7 @@ class SimulatedRun:
         self._first_step_s = time.perf_counter()
         with _isolated_torch_state():
             self._cluster.run()
-        run_state = self._run_states[0]
+        run_state = self._run_state
         if run_state.end is EndReason.DIVERGED:
             raise DivergenceError(
                 f"virtual time {self._cluster.ended_s or 0:.6g} s, round {run_state.round}: every "
@@ -281,10 +281,8 @@ class SimulatedRun:
     def write_results(self) -> None:
         """Evaluates the model, and writes the run folder."""
         settings = self._settings
-        run_state = self._run_states[0]
+        run_state = self._run_state
         virtual_s = self._cluster.ended_s or 0.0
-        if len(self._run_states) > 1:  # independent ranks do not share an end
-            virtual_s = max(rank.left_s or 0.0 for rank in self._cluster.ranks)
         digests = {replica.layout.content_digest() for replica in self._replicas}
         budget_in_samples = {"samples": self._simulation.samples, "epochs": None}
         record = build_record(
@@ -321,7 +319,7 @@ class SimulatedRun:
             if self._simulation.algorithm.uses_p2p:
                 rounds = rank.counters.exchanges
             else:
-                rounds = self._run_states[index % len(self._run_states)].round
+                rounds = self._run_state.round
             record = rank_record(index, rank.counters, rounds, rank.compute_s, rank.bytes_sent)
             records.append(RankReport(record=record))
         return records
@@ -330,7 +328,7 @@ class SimulatedRun:
         self._timelines[rank].add(kind, begin_s, end_s)
 
     def _save_mean_if_due(self) -> None:
-        run_state = self._run_states[0]
+        run_state = self._run_state
         samples = run_state.samples
         intervals = self._settings.evaluations
         due = run_state.budget.completed_intervals(samples, run_state.elapsed_s, intervals)

@@ -8,7 +8,7 @@
         vector=ModelSize(391_466),
         samples=8 * 32 * 200,
     )
-    cluster, run_states = build_cluster(config, replicas, trainers)
+    cluster, run_state = build_cluster(config, replicas, trainers)
     cluster.run()
 
 `optimizer_hooks` and `adapt_optimizers` connect the replica of a simulated rank to its optimizers,
@@ -95,27 +95,20 @@ def build_cluster(
     *,
     record: TimelineCallback | None = None,
     on_round: Callable[[], None] | None = None,
-) -> tuple[SimulatedCluster, list[SharedRunState]]:
-    """Returns a cluster that is ready to run on `replicas`, and its run states.
-
-    There is one run state for all ranks, or one per rank if they never communicate.
-    """
+) -> tuple[SimulatedCluster, SharedRunState]:
+    """Returns a cluster that is ready to run on `replicas`, and its run state."""
     algorithm = simulation.algorithm
     network = simulation.network
-    n_run_states = 1 if algorithm.shares_run_state else simulation.ranks
-    run_states = [
-        SharedRunState(
-            simulation.ranks,
-            samples=simulation.samples,
-            seconds=simulation.seconds,
-            steps_per_round=algorithm.steps_per_round(simulation.steps_per_round),
-            fragments=simulation.num_fragments,
-            wire=algorithm.wire(simulation.wire),
-            model_size=(simulation.vector.elements, simulation.vector.element_bytes),
-            weights_by_speed=simulation.adapts_steps and algorithm.supports_outer_momentum,
-        )
-        for _ in range(n_run_states)
-    ]
+    run_state = SharedRunState(
+        simulation.ranks,
+        samples=simulation.samples,
+        seconds=simulation.seconds,
+        steps_per_round=algorithm.steps_per_round(simulation.steps_per_round),
+        fragments=simulation.num_fragments,
+        wire=algorithm.wire(simulation.wire),
+        model_size=(simulation.vector.elements, simulation.vector.element_bytes),
+        weights_by_speed=simulation.adapts_steps and algorithm.supports_outer_momentum,
+    )
     compute = simulation.compute
     ranks = []
     for index, (replica, work) in enumerate(zip(replicas, works, strict=True)):
@@ -129,8 +122,8 @@ def build_cluster(
 
     buckets = simulation.buckets if algorithm.averages_gradients else NO_OVERLAP
     communication = CommunicationModel(all_reduce_s, network, buckets, simulation.cpu_cost)
-    cluster = SimulatedCluster(algorithm, ranks, run_states, communication, record, on_round)
-    return cluster, run_states
+    cluster = SimulatedCluster(algorithm, ranks, run_state, communication, record, on_round)
+    return cluster, run_state
 
 
 def optimizer_hooks(optimizers: Sequence[Optimizer], counters: RankCounters) -> ReplicaHooks:
