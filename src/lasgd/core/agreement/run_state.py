@@ -96,7 +96,7 @@ def check_run_state(state: RunStateDict, sender: str) -> None:
         require(defect is None, sender, "the run state", str(defect))
 
 
-__all__ = ["PARTS", "EndReason", "SharedRunState"]
+__all__ = ["EndReason", "SharedRunState"]
 
 PARTS = (
     "pace",

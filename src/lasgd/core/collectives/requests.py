@@ -5,8 +5,7 @@ An algorithm consists of up to three generator-based coroutines: `compute`, `com
 each request and sends the response back. Failures are responses too: no exception is thrown into an
 algorithm.
 
-Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer, StartAllReduce or
-Send.
+Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer or Send.
 """
 
 from __future__ import annotations
@@ -100,21 +99,6 @@ class AllReduceMean:
     exact: bool = False
     """If True, the round belongs to the final average, whose result is not compressed in any wire
     format."""
-
-
-@dataclass(slots=True)
-class StartAllReduce:
-    """Requests an asynchronous AllReduceMean. Only one may be in flight. The response is None."""
-
-    request: AllReduceMean
-
-
-@dataclass(frozen=True)
-class WaitAllReduce:
-    """Requests the result of the preceding StartAllReduce, and blocks for it.
-
-    The response is an AllReduceResult.
-    """
 
 
 @dataclass(frozen=True)
@@ -220,8 +204,6 @@ Request = (
     | WaitNextRound
     | WaitLastStep
     | AllReduceMean
-    | StartAllReduce
-    | WaitAllReduce
     | Send
     | Receive
     | WaitNextGossip

@@ -13,8 +13,6 @@ order, so simulations are deterministic.
     WaitLastStep      immediately; the local step in progress is discarded
     AllReduceMean     `all_reduce_s` after the last rank has joined, minus any overlap with the
                       backward pass, but not before the all-reduce's CPU time has passed
-    StartAllReduce    immediately; the all-reduce proceeds in the background
-    WaitAllReduce     when the background all-reduce has finished
     WaitGossipEnd     when the rank's `exchange` coroutine has returned
 
 Real ranks compute the same progress and schedule, so simulated ranks share one run state, which
@@ -38,7 +36,6 @@ from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives import requests
 from lasgd.core.collectives.requests import (
     AllReduceMean,
-    AllReduceResult,
     Answer,
     ComputeGradient,
     RoundPurpose,
@@ -59,7 +56,6 @@ from lasgd.lab.simulator.costs import (
 from lasgd.lab.simulator.messages import P2PRequestHandler
 from lasgd.lab.simulator.rank_state import (
     PENDING,
-    PerRankRunState,
     RankCoroutine,
     SimulatedRank,
     TimelineCallback,
@@ -175,18 +171,14 @@ class SimulatedCluster:
             return []
         coroutines = []
         for index, rank in enumerate(self.ranks):
-            run_state = self._run_state
-            if self._algorithm.communicate is None:
-                # Without a communicator, ranks may read a round's result at different times.
-                run_state = PerRankRunState(run_state)
             record = None
             if self._record is not None:
                 record = partial(self._record, index)
             coroutine = RankCoroutine(
-                send=factory(rank.replica, run_state).send,
+                send=factory(rank.replica, self._run_state).send,
                 index=index,
                 rank=rank,
-                run_state=run_state,
+                run_state=self._run_state,
                 is_compute=factory is self._algorithm.compute,
                 timer=StepTimer(rank.counters, record),
                 record=record,
@@ -251,19 +243,12 @@ class SimulatedCluster:
                 return None
             case AllReduceMean():
                 return self._join(coroutine, request)
-            case requests.StartAllReduce():
-                coroutine.is_async = True
-                self._join(coroutine, request.request)
-                return None
-            case requests.WaitAllReduce():
-                result = coroutine.async_result
-                if result is not None:
-                    coroutine.async_result = None
-                    return result
             case requests.WaitGossipEnd():
                 self._stop_training(coroutine)
                 if not self._exchange or self._exchange[coroutine.index].has_ended:
                     return None
+                coroutine.wait_start_s = self.clock.now_s
+                return PENDING  # `_close` resumes it
             case requests.Send() if self._p2p is not None:
                 return self._p2p.send(coroutine, request)
             case requests.Receive() if self._p2p is not None:
@@ -274,9 +259,6 @@ class SimulatedCluster:
                 raise InternalError(
                     f"rank {coroutine.index}: the simulator cannot answer {type(request).__name__}"
                 )
-        # WaitAllReduce or WaitGossipEnd has to wait. `_deliver_async` or `_close` resumes it.
-        coroutine.wait_start_s = self.clock.now_s
-        return PENDING
 
     def _stop_training(self, coroutine: RankCoroutine) -> None:
         """Records that a rank takes no more local steps. Only the first call has an effect."""
@@ -300,11 +282,11 @@ class SimulatedCluster:
             if waits_for_gossip_end:
                 compute.wait_start_s = None
                 self._resume(compute)
-        self._check_end(coroutine.run_state)
+        self._check_end()
 
-    def _check_end(self, run_state: SharedRunState) -> None:
+    def _check_end(self) -> None:
         """Records the time at which the run ended, and cancels the waits that end with it."""
-        if self.ended_s is None and run_state.end is not None:
+        if self.ended_s is None and self._run_state.end is not None:
             self.ended_s = self.clock.now_s
             if self._p2p is not None:
                 self.clock.at(self.clock.now_s, ScheduledCall(self._p2p.cancel_waits))
@@ -363,7 +345,7 @@ class SimulatedCluster:
         now_s = self.clock.now_s
         n_bytes = self._all_reduce.wire_bytes(request)
         if request.exact:
-            self._check_end(joined[0].run_state)
+            self._check_end()
         all_reduce_s = self._communication.all_reduce_s
         end_s = now_s + all_reduce_s(n_bytes, self._header_bytes)
         if request.sent.is_gradient:
@@ -386,7 +368,7 @@ class SimulatedCluster:
         if first.is_compute and kind == "fp32":
             kind = PLAIN
         cpu_s = cost.seconds(kind, first.request.sent.values.numel())
-        if first.is_async or not first.is_compute:
+        if not first.is_compute:
             for coroutine in joined:
                 coroutine.rank.delay_s += min(cpu_s, cost.max_delay_s)
                 measured_s = min(COMMUNICATOR_SHARE * cpu_s, cost.max_delay_s)
@@ -398,10 +380,9 @@ class SimulatedCluster:
         self.rounds += 1
         all_requests: list[Any] = [coroutine.request for coroutine in joined]
         request = all_requests[0]
-        is_async = joined[0].is_async
         now_s = self.clock.now_s
         mean = self._all_reduce.mean(all_requests, self._header)
-        blocks_training = joined[0].is_compute and not request.exact and not is_async
+        blocks_training = joined[0].is_compute and not request.exact
         if request.exact and self.ended_s is not None:
             self.average_s = now_s - self.ended_s
         n_bytes = self._all_reduce.wire_bytes(request) + self._header_bytes
@@ -411,27 +392,12 @@ class SimulatedCluster:
             coroutine.round_s = now_s - coroutine.joined_s
             if coroutine.record is not None:
                 coroutine.record("round", coroutine.joined_s, now_s)
-            if is_async:
-                self._deliver_async(coroutine, mean)
-                continue
             if blocks_training:
                 coroutine.timer.record_wait(coroutine.joined_s, now_s)
             self._resume(coroutine, mean)
-        if not is_async:  # otherwise each rank detects the end of the run when it reads the result
-            self._check_end(joined[0].run_state)
+        self._check_end()
         if self._on_round is not None and self.ended_s is None:
             self._on_round()
-
-    def _deliver_async(self, coroutine: RankCoroutine, mean: AllReduceResult) -> None:
-        """Resumes a coroutine that is in WaitAllReduce, or stores the result for that request."""
-        start_s = coroutine.wait_start_s
-        coroutine.wait_start_s = None
-        coroutine.is_async = False
-        if start_s is None:
-            coroutine.async_result = mean
-        else:
-            coroutine.timer.record_wait(start_s, self.clock.now_s)
-            self._resume(coroutine, mean)
 
     def _check_deadlock(self) -> None:
         """Raises an InternalError if any rank is still waiting after the last event."""

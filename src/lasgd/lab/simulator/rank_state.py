@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import copy
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from lasgd.core.agreement.run_state import PARTS, EndReason, SharedRunState
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import (
     AllReduceMean,
-    AllReduceResult,
     Answer,
-    FailedResponse,
     Receive,
     ReceivedMessage,
     Request,
@@ -100,8 +97,6 @@ class RankCoroutine:
     # All-reduces
     request: AllReduceMean | None = None
     joined_s: float = 0.0
-    is_async: bool = False  # the coroutine has started the all-reduce without waiting for it
-    async_result: AllReduceResult | None = None
     arrived_s: float | None = None  # when the latest all-reduce finished
     round_s: float = 0.0
     is_round_typical: bool = False
@@ -120,35 +115,3 @@ class RankCoroutine:
         self.wait_start_s = None
         if start_s is not None and self.rank.left_s is None:
             self.timer.record_wait(start_s, now_s, drops_step=drops_step)
-
-
-class PerRankRunState(SharedRunState):
-    """One rank's copy of the shared run state, for ranks that see a round at different times.
-
-    The copy lags by at most one round, because the next round cannot finish without this rank.
-    """
-
-    def __init__(self, shared: SharedRunState):
-        self._shared = shared
-        for name in PARTS:
-            setattr(self, name, copy.copy(getattr(shared, name)))
-        self._refresh()
-
-    def _refresh(self) -> None:
-        for name in SharedRunState.__slots__:
-            value = getattr(self._shared, name)
-            if name in PARTS:
-                # Rounds change the shared parts in place, so this copy keeps parts of its own.
-                vars(getattr(self, name)).update(vars(value))
-            else:
-                setattr(self, name, value)
-
-    def agree(self, outcome: AllReduceResult | FailedResponse) -> None:
-        """Applies a round's result to the shared run state, only once, and refreshes this copy."""
-        self._shared.agree(outcome)
-        self._refresh()
-
-    def end_now(self, reason: EndReason) -> None:
-        """Ends the run both in the shared run state and in this copy."""
-        self._shared.end_now(reason)
-        super().end_now(reason)

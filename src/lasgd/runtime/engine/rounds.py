@@ -23,8 +23,6 @@ from lasgd.core.collectives.requests import (
     AllReduceResult,
     FailedResponse,
     RoundPurpose,
-    StartAllReduce,
-    WaitAllReduce,
 )
 from lasgd.core.status.header import NO_SAMPLER, full_row, own_header
 from lasgd.core.status.health import Health
@@ -165,7 +163,7 @@ POLL_INTERVAL_S = 1.0
 class BlockingRounds(RuntimeComponent):
     """Passes the all-reduces of blocking baselines from the training thread to the communicator.
 
-    A blocking algorithm, such as local SGD, requests all-reduces from its `compute` coroutine. Only
+    A blocking algorithm, such as sync_sgd, requests all-reduces from its `compute` coroutine. Only
     the communicator may use the group, so the training thread puts each request in one queue, and
     waits for the result in another queue. LASGD makes no such requests.
     """
@@ -194,11 +192,7 @@ class BlockingRounds(RuntimeComponent):
 
     def request_handlers(self) -> RequestHandlers:
         """Returns the handlers for the all-reduce requests of a blocking algorithm."""
-        return {
-            AllReduceMean: self.wait_mean,
-            StartAllReduce: lambda start: self.submit(start.request),
-            WaitAllReduce: lambda request: self.wait_result(),
-        }
+        return {AllReduceMean: self.wait_mean}
 
     def wait_mean(self, request: AllReduceMean) -> AllReduceResult | FailedResponse:
         """Submits an all-reduce to the communicator and waits for its result."""
