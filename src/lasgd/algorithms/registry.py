@@ -49,11 +49,6 @@ class Algorithm:
     supports_outer_momentum: bool = False
     """True if some of the optimizer's momentum can be converted to outer momentum
     (core/update_rule/hyperparameters.py)."""
-    supports_uneven_steps: bool = True
-    """True if a rank may take fewer local steps than the others and still finish with them."""
-    must_run_after_leaving: bool = True
-    """True if `compute` must keep running after this rank's training loop ends, because other ranks
-    wait for it."""
     supports_elastic: bool = False
     """True if ranks may join and leave between rounds."""
     averages_gradients: bool = False
@@ -141,15 +136,12 @@ class Algorithm:
 
 def _p2p_algorithm(module: Any) -> Algorithm:
     """Builds the `Algorithm` description for the module of a point-to-point algorithm."""
-    exchange = getattr(module, "exchange", None)
     return Algorithm(
         name=module.__name__.rpartition(".")[2],
         compute=module.compute,
         communicate=subroutines.header_rounds,
-        exchange=exchange,
+        exchange=getattr(module, "exchange", None),
         settings=module.AlgorithmSettings(),
-        # Without `exchange`, the neighbours wait for the messages that `compute` sends.
-        must_run_after_leaving=exchange is None,
         uses_p2p=True,
     )
 
@@ -166,7 +158,6 @@ _ALGORITHMS = {
             supports_compression=True,
             supports_outer_momentum=True,
             supports_elastic=True,
-            must_run_after_leaving=False,
         ),
         Algorithm(
             # As in the paper: the whole model in fp32, without outer momentum.
@@ -174,11 +165,8 @@ _ALGORITHMS = {
             lasgd.compute,
             partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),
             supports_elastic=True,
-            must_run_after_leaving=False,
         ),
-        Algorithm(
-            "sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True
-        ),
+        Algorithm("sync_sgd", sync_sgd.compute, averages_gradients=True),
         _p2p_algorithm(d_psgd),
         _p2p_algorithm(sgp),
         _p2p_algorithm(osgp),

@@ -104,13 +104,14 @@ class RunEnding:
     def _run_compute_to_end(self) -> None:
         """Runs `compute` without gradients, because other ranks depend on its communication."""
         steps = self._workers.steps
-        if not steps.has_ended and not self._algorithm.supports_uneven_steps:
+        if not steps.has_ended and self._algorithm.averages_gradients:
             raise ConfigurationError(
                 f"{self._lifecycle.where}: its loop has ended after {self._counters.samples:,} "
                 f"samples, but {self._algorithm.name} needs every rank in every step until the run "
                 f"finishes. {LOOP_ADVICE}"
             )
-        if not self._algorithm.must_run_after_leaving:
+        # If messages are sent in the background, no rank waits for `compute` until the run ends.
+        if self._algorithm.exchange is not None:
             ended = self._communicator.ended
             while self._run_state.end is None and not ended.wait(POLL_INTERVAL_S):
                 self._lifecycle.raise_failure()
