@@ -66,8 +66,6 @@ class CharTask:
     weight_decay: float = 0.05
     step_s: float = 0.1
     """The duration to which a step with `batch_size` samples is padded."""
-    held_out_batches: tuple[int, int] = (20, 64)
-    """The number and the size of the batches of an evaluation."""
 
     def tokens(self) -> Tensor:
         """Returns the whole text, (N,)."""
@@ -90,10 +88,6 @@ class CharTask:
             fused=True,
         )
 
-    def generator(self, seed: int, rank: int) -> torch.Generator:
-        """Returns the generator that draws the batches of a rank."""
-        return torch.Generator().manual_seed(100 + 50 * seed + rank)
-
     def logits(self, model: nn.Module, tokens: Tensor) -> Tensor:
         """Runs the forward pass."""
         return model(tokens)
@@ -112,36 +106,3 @@ class CharTask:
         return nn.functional.cross_entropy(
             self.logits(model, text[indices]).flatten(0, 1), text[indices + 1].flatten()
         )
-
-    def update(self, model: nn.Module, optimizer: torch.optim.Optimizer, progress: float) -> None:
-        """Clips the gradient and takes a step.
-
-        The learning rate warms up over 5 % of the run and decays linearly.
-        """
-        factor = min(1.0, 20 * progress + 0.02) * max(0.02, 1 - progress)
-        optimizer.param_groups[0]["lr"] = optimizer.defaults["lr"] * factor
-        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
-
-    @torch.no_grad()
-    def held_out_loss(self, model: nn.Module) -> float:
-        """Returns the loss on a fixed sample of the held-out text."""
-        generator, (batches, size) = torch.Generator().manual_seed(1), self.held_out_batches
-        return (
-            sum(self.loss(model, generator, size, is_held_out=True).item() for _ in range(batches))
-            / batches
-        )
-
-    def train_in_one_process(
-        self, seed: int, steps: int, ranks: int = 1, lr: float | None = None
-    ) -> float:
-        """Returns the held-out loss after `steps` steps on the batches of `ranks` ranks, which is
-        what DDP computes.
-        """
-        model, generator = self.model(seed), self.generator(seed, 0)
-        optimizer = self.optimizer(model, lr)
-        for step in range(steps):
-            self.loss(model, generator, ranks * self.batch_size).backward()
-            self.update(model, optimizer, step / steps)
-        return self.held_out_loss(model)

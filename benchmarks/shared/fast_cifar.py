@@ -1,8 +1,9 @@
 """A training that reaches 80 % on CIFAR-10 in about two minutes of one CPU core.
 
-That makes it possible to tune every method of a comparison on runs of the full length. The network
-is a smaller relative of whitened_cnn.py. Alternating flips and the mirrored evaluation have the
-same source.
+That makes it possible to tune every method of a comparison on runs of the full length. It follows
+K. Jordan, "94% on CIFAR-10 in 3.29 Seconds on a Single GPU", arXiv 2404.00498 (2024): whitened
+patches, convolutions that start as the identity, a high learning rate for the biases, alternating
+flips and a mirrored evaluation.
 """
 
 from __future__ import annotations
@@ -16,13 +17,14 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from shared.small_images import load_images, normalize
-from shared.whitened_cnn import ShiftedBatchNorm, identity_convolution
 
 PATCH_SIZE = 3
 COMPONENTS = 16
 """How many principal components of a patch the network sees."""
 WIDTHS = (32, 64, 64, 64)
 POOLED_LAYERS = 2
+BIAS_SCALE = 8
+"""A bias is its parameter times this, which multiplies its learning rate by the square."""
 LOGIT_SCALE = 1 / 6
 LABEL_SMOOTHING = 0.2
 WARMUP = 0.1
@@ -34,6 +36,32 @@ def whitening_filters(images: Tensor) -> Tensor:
     variances, components = torch.linalg.eigh(patches.T @ patches / len(patches))
     filters = (components / variances.sqrt()).T[-COMPONENTS:]
     return torch.cat([filters, -filters]).unflatten(1, (3, PATCH_SIZE, PATCH_SIZE))
+
+
+class ShiftedBatchNorm(nn.BatchNorm2d):
+    """Batch normalization with a bias that learns quickly, and without a scale."""
+
+    def __init__(self, channels: int) -> None:
+        super().__init__(channels, affine=False)
+        self.shift = nn.Parameter(torch.zeros(channels))
+
+    def forward(self, features: Tensor) -> Tensor:
+        return functional.batch_norm(
+            features,
+            self.running_mean,
+            self.running_var,
+            weight=torch.ones_like(self.shift),
+            bias=BIAS_SCALE * self.shift,
+            training=self.training,
+        )
+
+
+def identity_convolution(in_channels: int, width: int, padding: int = 1) -> nn.Conv2d:
+    """Returns a 3 x 3 convolution that initially passes its input on."""
+    convolution = nn.Conv2d(in_channels, width, 3, padding=padding, bias=False)
+    # Any further filters stay random, because `dirac_` would set them to zero.
+    nn.init.dirac_(convolution.weight.detach()[:in_channels])
+    return convolution
 
 
 class FastCNN(nn.Module):

@@ -11,7 +11,6 @@ import math
 import os
 import re
 import shlex
-import statistics
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -186,22 +185,6 @@ def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
         "settings": _jsonable(settings),
         "commit": _commit(),
         **{key: versions.get(key) for key in ("lasgd", "torch", "python", "cpu", "cpu_count")},
-    }
-
-
-def load_note() -> str:
-    """Returns a sentence about how busy the machine has been. POSIX only."""
-    _, five_minutes, _ = os.getloadavg()
-    return f"The load average was {five_minutes:.0f}, on {os.cpu_count()} cores."
-
-
-def spread(values: Sequence[float]) -> dict[str, Any]:
-    """Returns the median, minimum and maximum of `values`, and the values themselves."""
-    return {
-        "median": statistics.median(values),
-        "min": min(values),
-        "max": max(values),
-        "values": list(values),
     }
 
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 
-from lasgd.lab.compare.plan import first_crossing
-from shared import converged_results, paper_report, paper_setups, rival_results
+from shared import paper_report, paper_setups
 from shared.markdown import name_seeds, paragraph, table
 from shared.paper_report import PaperResults
 from shared.paper_setups import (
@@ -86,32 +84,4 @@ def single_machine(results: Mapping[str, Result]) -> str:
         [top1] = paper.values("top1", optimizer, ONE_MACHINE)
         speedups = [paper.speedup(each, HEADLINE, (optimizer, ONE_MACHINE)) for each in methods]
         rows.append([label, f"{top1:.1f} %", *map(str, speedups)])
-    return table(rows)
-
-
-def rival(results: Mapping[str, Result]) -> str:
-    """Tabulates the mean losses of lasgd and GradientMail, and the speedups of each seed."""
-    runs = results["rival"]["figures"]["runs"]
-    seeds = results["rival"]["card"]["seeds"]
-    head = ["task", "speeds", "loss of GradientMail", "loss of `lasgd`", "speed-up of `lasgd`"]
-    rows = [[*head, "speed-up of DDP on a free link"]]
-    for task, cluster in itertools.product(rival_results.TASKS, rival_results.CLUSTERS):
-        row = [f"`{task}`", cluster]
-        for method in ("gradientmail", "lasgd"):
-            names = [rival_results.run_name(task, cluster, method, seed) for seed in seeds]
-            row.append(f"{fmean(runs[name]['loss'] for name in names):.3f}")
-        for method in ("lasgd", "ddp"):
-            row.append(" and ".join(map(str, rival_results.speedups(runs, task, cluster, method))))
-        rows.append(row)
-    return table(rows)
-
-
-def converged(results: Mapping[str, Result]) -> str:
-    """Tabulates each method's final accuracy and its time to 90 %."""
-    target = converged_results.TARGET
-    rows = [["method", "final top-1", f"time to {target:g} %"]]
-    for method, curve in converged_results.curves(results["converged"]["figures"]["runs"]).items():
-        seconds = first_crossing(curve, target, "seconds")
-        time = "not reached" if seconds is None else f"{seconds:,.0f} s"
-        rows.append([converged_results.TITLES[method], f"{curve[-1]['top1']:.1f} %", time])
     return table(rows)

@@ -1,13 +1,12 @@
-"""A very small convolutional network, and downscaled images in memory on which it trains."""
+"""Downscaled images in memory, on which small networks train."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 
 from lasgd.recipe.data.dataset import open_data
@@ -17,25 +16,6 @@ BATCH = 16
 """The image size in pixels, and the batch size of each rank."""
 LabeledImages = tuple[Tensor, Tensor]
 """Images (N, 3, SIZE, SIZE) as uint8, and labels (N,)."""
-
-
-def _group_norm(channels: int) -> nn.Module:
-    return nn.GroupNorm(4, channels)
-
-
-def small_network(
-    widths: tuple[int, int] = (64, 64),
-    normalization: Callable[[int], nn.Module] = _group_norm,
-) -> nn.Sequential:
-    """Returns a network of four convolutions, whose last two have these `widths`.
-
-    The default has 61,338 parameters.
-    """
-    layers: list[nn.Module] = []
-    for before, width, stride in ((3, 16, 2), (16, 32, 2), (32, widths[0], 2), (*widths, 1)):
-        conv = nn.Conv2d(before, width, 3, stride=stride, padding=1, bias=False)
-        layers += [conv, normalization(width), nn.ReLU(inplace=True)]
-    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[1], 10))
 
 
 def cache_images(data: Path, folder: Path, size: int = SIZE) -> None:
@@ -79,11 +59,3 @@ def next_batch(
         torch.arange(count)[:, None, None], :, rows[:, :, None], columns[:, None, :]
     ].permute(0, 3, 1, 2)
     return normalize(pixels), train[1][indices]
-
-
-def next_batch_loss(
-    train: LabeledImages, generator: torch.Generator, model: nn.Module, count: int = BATCH
-) -> Tensor:
-    """Returns the model's loss on a new random batch."""
-    pixels, labels = next_batch(train, generator, count)
-    return functional.cross_entropy(model(pixels), labels)

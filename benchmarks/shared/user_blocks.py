@@ -1,11 +1,11 @@
-"""The generated paragraphs of docs/results/users.md, and of the guides."""
+"""The generated paragraphs of docs/results/users.md."""
 
 from __future__ import annotations
 
 import statistics
 from collections.abc import Mapping
 
-from shared.markdown import name_seeds, paragraph, table, value_range
+from shared.markdown import paragraph, table, value_range
 from shared.reporting import Result
 
 
@@ -48,39 +48,3 @@ def host_cost(results: Mapping[str, Result]) -> str:
             medians = [statistics.median(run[key]) for key in ("all_reduces", "fused_steps")]
             rows.append([name, f"{medians[0]:.1f}", f"{medians[1]:.2f}"])
     return table(rows)
-
-
-def same_loss(results: Mapping[str, Result]) -> str:
-    """Tabulates how much the rarest rounds raise the losses of the development set."""
-    rows = [["speeds and delay", "mean increase of the loss", "range over the tasks"]]
-    for bar in results["same_loss"]["bars"]:
-        if bar["among"]:
-            cluster = bar["what"].partition(":")[0]
-            rows.append([cluster, f"{bar['value']:.1f} %", f"{value_range(bar['among'])} %"])
-    return table(rows)
-
-
-def scaling(results: Mapping[str, Result]) -> str:
-    """Tabulates the cost of a step with each method, and in parentheses without communication."""
-    rows = [["parameters", "method", "step, ms", "CPU time, ms", "peak memory, MB"]]
-    runs = results["scaling"]["figures"]["runs"].values()
-    factors = {"step_s": 1e3, "cpu_s": 1e3, "peak_bytes": 1e-6}
-    for run in sorted(runs, key=lambda run: (run["parameters"], run["method"])):
-        cells = [f"{run['parameters'] / 1e6:.3g} M", run["method"]]
-        for key, factor in factors.items():
-            cells.append(f"{factor * run[key]:,.0f} ({factor * run['plain'][key]:,.0f})")
-        rows.append(cells)
-    return table(rows)
-
-
-def shard_weighting(results: Mapping[str, Result]) -> str:
-    """Summarizes the runs with different data on each rank."""
-    result = results["shard_weighting"]
-    gaps = _bar_values(result, "shard: the worse")
-    percents = [100 * ratio for ratio in _bar_values(result, "shard: wall time")]
-    return paragraph(
-        "In a benchmark, each of two ranks has five classes of the digits, and one rank is four",
-        f"times slower. With SGD and AdamW ({name_seeds(result['card']['seeds'])}), the accuracy",
-        f"on the worse shard is {value_range(gaps)} points below that of DDP, in",
-        f"{value_range(percents, 0)} % of its time.",
-    )

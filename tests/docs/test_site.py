@@ -66,7 +66,7 @@ def test_a_reader_sees_the_readme_and_a_figure_and_finds_a_method_by_searching(s
     page.goto((site / "index.html").as_uri())
     assert page.locator("h1").inner_text().startswith("LASGD")
     page.goto(next(site.rglob("users.html")).as_uri())
-    assert page.locator("img[src$='speedup.svg']").evaluate("image => image.naturalWidth") > 0
+    assert page.locator("img[src$='imagenet.svg']").evaluate("image => image.naturalWidth") > 0
 
     page.keyboard.press("Control+k")
     page.get_by_role("combobox").fill("mean_weights")

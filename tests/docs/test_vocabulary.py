@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 from documents import ROOT
@@ -68,7 +67,6 @@ def find_retired_terms(text: str) -> list[str]:
 
 def test_no_file_uses_a_retired_term():
     paths = [path.relative_to(ROOT) for pattern in FILE_PATTERNS for path in ROOT.glob(pattern)]
-    paths.remove(Path("benchmarks/shared/gradientmail_run.py"))  # which uses that package's terms
     problems = [
         f"{path}: {message}"
         for path in paths

@@ -54,8 +54,8 @@ rounds")."""
 
 MAX_STEP_GROWTH = 1.25
 """Weighting by speed lengthens a local step to at most this many times the step of the user's
-optimizer, which may be close to its limit of stability. The census has equal ranks, so this is
-checked by benchmarks/accuracy/same_loss.py."""
+optimizer, which may be close to its limit of stability. The census has equal ranks, so it does
+not check this value."""
 
 UNSENT_LIFETIME_STEPS = 250.0
 """Progress that sparse rounds have not sent decays by 1 / e in this many steps, so that it does not
