@@ -36,13 +36,11 @@ WIRE_FORMATS: dict[str, str | None] = {
 WIRE_OPTIONS = ("auto", *WIRE_FORMATS)
 """The valid values of the `wire` option."""
 
-# msgspec and pydantic validate against these types. Type checkers reject a computed Literal.
+# msgspec and pydantic validate against this type. Type checkers reject a computed Literal.
 if TYPE_CHECKING:
     WireFormat = str
-    WireOption = str
 else:
     WireFormat = Literal[tuple(WIRE_FORMATS)]
-    WireOption = Literal[WIRE_OPTIONS]
 
 MIN_INDEX_BITS = 3
 MAX_INDEX_BITS = 15

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import statistics
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
@@ -26,13 +26,8 @@ class ComparisonEntry:
     algorithm: str
     overrides: Mapping[str, Any] = field(default_factory=dict, hash=False)
     """The entry's own settings, by field name, which override the shared settings."""
-    command: Callable[[TrainSettings, Path], Sequence[str]] | None = None
-    """A function that returns the command line of another program to run instead of `lasgd train`.
-    The program must write a run folder in the same format."""
     is_tuned_once: bool = False
     """Whether the learning rate is tuned under the first condition only, and used under all."""
-    tuned_as: ComparisonEntry | None = None
-    """Another entry, whose best learning rate this entry uses."""
 
 
 @dataclass(frozen=True)
@@ -76,8 +71,6 @@ class PlannedRun:
     def command(self, shared: TrainSettings, folder: Path) -> Sequence[str]:
         """Returns the command line that executes this run in `folder`."""
         settings = self.settings(shared)
-        if self.entry.command is not None:
-            return self.entry.command(settings, folder)
         name = "simulate" if self.is_virtual else "train"
         options = [*to_cli_options(settings), "--out", str(folder)]
         return [sys.executable, "-P", "-m", "lasgd", name, *options]
@@ -102,11 +95,10 @@ class ComparisonPlan:
         """Returns the runs that choose an entry's learning rate, or [] if it is not tuned."""
         if "lr" in entry.overrides:
             return []
-        tuned = entry.tuned_as or entry
-        if tuned.is_tuned_once:
+        if entry.is_tuned_once:
             condition = self.conditions[0]
-        is_virtual = self.tune == "virtual" and tuned.command is None
-        return [PlannedRun(tuned, condition, self.seeds[0], lr, is_virtual) for lr in self.lr_grid]
+        is_virtual = self.tune == "virtual"
+        return [PlannedRun(entry, condition, self.seeds[0], lr, is_virtual) for lr in self.lr_grid]
 
 
 def to_cli_options(settings: TrainSettings) -> list[str]:

@@ -1,6 +1,6 @@
 """Per-rank reports, and the function that combines them into the contents of run.json.
 
-Real runs, simulated runs and the benchmarks of other libraries all build their records here.
+Real and simulated runs both build their records here.
 """
 
 from __future__ import annotations
@@ -66,29 +66,22 @@ def rank_record(
 
 
 def build_record(
-    reports: Sequence[RankReport], run_state: SharedRunState | None, **fields: Any
+    reports: Sequence[RankReport], run_state: SharedRunState, **fields: Any
 ) -> RunRecord:
-    """Returns the contents of run.json, from all ranks' reports and other `fields` of `RunRecord`.
-
-    `run_state` is None for a run that was trained by another library.
-    """
-    record = RunRecord(
+    """Returns the contents of run.json, from the ranks' reports and further `fields`."""
+    return RunRecord(
         algorithm=fields["settings"]["algorithm"],
         environment=environment(),
-        world_size=len(reports) if run_state is None else run_state.world_size,
+        world_size=run_state.world_size,
         ranks=[report.record for report in reports],
-        samples=sum(report.record.samples for report in reports),
+        samples=run_state.samples,
         notes=[note for report in reports for note in report.notes],
+        wire=run_state.wire,
+        counted=dict(run_state.membership.samples_by_rank),
+        health=health_events(run_state),
+        members=member_events(run_state),
         **fields,
     )
-    if run_state is None:
-        return record
-    record.wire = run_state.wire
-    record.counted = dict(run_state.membership.samples_by_rank)
-    record.health = health_events(run_state)
-    record.members = member_events(run_state)
-    record.samples = run_state.samples
-    return record
 
 
 def health_events(run_state: SharedRunState) -> list[HealthEvent]:
