@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 import planted_defects
 from ddp.hosts import PROGRAMS, UNLIMITED, run_on_hosts
 from lasgd.emulation.cluster.spec import Link
-from shared.char_lm import WIDTH, CharTask, CharTransformer
+from shared.char_lm import WIDTH, CharTransformer, help_tokens
 from shared.reporting import FOLDER, Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
 
@@ -45,7 +45,7 @@ def time_trainer(method: str, steps: int, link: Link = UNLIMITED, hosts: int = 2
 
 
 def measure_forecast(link: Link) -> dict:
-    model = CharTransformer(int(CharTask().tokens().max()) + 1, WIDTH)
+    model = CharTransformer(int(help_tokens().max()) + 1, WIDTH)
     parameters = sum(each.numel() for each in model.parameters())
     step_s = time_trainer("unpatched", STEPS // 3, hosts=1)
     ddp_s = time_trainer("ddp", STEPS if link == UNLIMITED else SLOW_STEPS, link)

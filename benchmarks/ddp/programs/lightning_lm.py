@@ -8,7 +8,7 @@ import torch
 from torch.nn import functional
 from torch.utils.data import DataLoader
 
-from shared.char_lm import CONTEXT, WIDTH, CharTask, CharTransformer
+from shared.char_lm import CONTEXT, WIDTH, CharTransformer, help_tokens
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--lr", type=float)
@@ -41,7 +41,7 @@ class LanguageModel(lightning.LightningModule):
 
 
 lightning.seed_everything(args.seed)
-tokens = CharTask().tokens()
+tokens = help_tokens()
 training, held_out = tokens.tensor_split([9 * len(tokens) // 10])
 model = LanguageModel(int(tokens.max()) + 1)
 trainer = lightning.Trainer(

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch.nn import functional
 
 import lasgd
-from shared.char_lm import CONTEXT, WIDTH, CharTask, CharTransformer
+from shared.char_lm import CONTEXT, WIDTH, CharTransformer, help_tokens
 
 STEPS = 150
 BATCH_SIZE = 48
@@ -23,7 +23,7 @@ BATCH_SIZE = 48
 
 def training(wrap):
     """Yields the model after each step."""
-    tokens = CharTask().tokens()
+    tokens = help_tokens()
     windows = tokens.unfold(0, CONTEXT + 1, 1)
     generator = torch.Generator().manual_seed(dist.get_rank())
     torch.manual_seed(0)
