@@ -27,8 +27,8 @@ windows: .venv/installed-test  ## Windows' Python and PyTorch for Wine, or the r
 train: .venv/installed-train  ## digits on 4 local ranks; pass options as ARGS="--samples 20000"
 	@$(BIN)/lasgd train --data digits --ranks 4 $(ARGS)
 
-compare: .venv/installed-compare  ## the same job under DDP and lasgd, on an emulated slow link
-	@$(BIN)/lasgd compare --data digits --ranks 2 --algorithms sync_sgd,lasgd \
+compare: .venv/installed-compare  ## the same job under DDP and lasgd on an emulated slow link, and on one machine
+	@$(BIN)/lasgd compare --data digits --ranks 2 --algorithms sync_sgd,alone,lasgd \
 	--condition link=50mbit --samples 6000 --evaluations 10 $(ARGS)
 
 # Many tests wait for processes or the disk, so there are more workers than two cores.

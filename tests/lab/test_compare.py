@@ -111,6 +111,31 @@ def test_alone_is_one_rank_with_the_step_time_of_a_rank_that_is_no_straggler(run
     assert runs.take("--algorithm", "--ranks", "--condition") == [("sync_sgd", "1", "step=100ms")]
 
 
+def charts(output: str) -> list[list[str]]:
+    """Returns the heading and the lines of each chart."""
+    paragraphs = [text.strip("\n").splitlines() for text in output.split("\n\n")]
+    return [lines for lines in paragraphs if lines and lines[0].startswith("Top-1 accuracy")]
+
+
+def test_the_terminal_shows_accuracy_against_time_for_each_condition(capsys):
+    assert compare("--lr-grid 0.1,0.2 --condition fast --condition slow --seeds 0,1") == 0
+    fast, slow = charts(capsys.readouterr().out)
+    assert fast[0].endswith("condition fast:  x lasgd   o sync_sgd")
+    assert "condition slow" in slow[0] and slow[1:] == fast[1:]
+    # Both curves end at 80 %. With the first seed, lasgd takes 10 s and sync_sgd 40 s.
+    [top, *_] = [line for line in fast[1:] if "x" in line or "o" in line]
+    origin = fast[1].index("┌")
+    assert (top.rindex("x") - origin) / (top.rindex("o") - origin) == pytest.approx(0.25, abs=0.02)
+    assert fast[-1].split()[-1] == "40.0"
+
+
+def test_a_failed_run_has_no_curve(runs, capsys):
+    runs.fails = lambda options: options["--algorithm"] == "lasgd"
+    assert compare() == 1
+    [chart] = charts(capsys.readouterr().out)
+    assert chart[0].endswith(":  o sync_sgd")
+
+
 def test_a_second_command_executes_only_failed_and_new_runs(runs, capsys):
     runs.fails = lambda options: options["--algorithm"] == "sync_sgd"
     assert compare() == 1

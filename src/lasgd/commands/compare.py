@@ -23,7 +23,7 @@ from lasgd.common.errors import ConfigurationError, LasgdError, unknown_name_err
 from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun, TuningMode
-from lasgd.lab.compare.report import TARGET_FRACTION, write_report
+from lasgd.lab.compare.report import TARGET_FRACTION, terminal_chart, write_report
 from lasgd.lab.compare.runner import ComparisonRunner
 from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.recipe.settings import ConditionField, TrainSettings, option
@@ -152,8 +152,10 @@ def compare(
             print_error(f"interrupted; to continue, run the same command with --out {out}")
             return INTERRUPTED
         tables = write_report(plan, runner.results, list(runner.executed.values()), out)
-        for line in ["", *tables.splitlines(), f"report: {out / 'report.md'}"]:
-            print_line(line)
+        for condition in plan.conditions:
+            print_line(f"\n{terminal_chart(plan, runner.results, condition)}")
+        print_line(tables)
+        print_line(f"report: {out / 'report.md'}, picture: {out / 'accuracy.svg'}")
     failed = sum(result.error is not None for result in runner.results)
     if failed:
         raise LasgdError(

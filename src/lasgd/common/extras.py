@@ -13,7 +13,7 @@ _TRAIN = ("PIL", "sklearn")
 
 EXTRAS = {
     "train": _TRAIN,
-    "compare": (*_TRAIN, "matplotlib"),
+    "compare": (*_TRAIN, "matplotlib", "plotext"),
     "tensorboard": ("tensorboard",),
     "wandb": ("wandb",),
     "ray": ("ray",),

@@ -6,6 +6,7 @@ import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
+from itertools import cycle
 from pathlib import Path
 
 from lasgd.lab.compare.plan import ComparisonPlan, RunResult, first_crossing, to_cli_options
@@ -17,6 +18,10 @@ TARGET_FRACTION = 0.95
 """The default target accuracy, as a fraction of the reference's final accuracy."""
 
 _COLUMNS = ("entry", "lr", "seconds to target", "speed-up", "top-1, %", "samples/s", "waited, %")
+
+_MARKERS = "xo+*#@%="
+"""The characters that tell the entries apart in the terminal, where there may be no colors."""
+_CHART_SIZE = (80, 20)  # columns and lines
 
 
 def write_report(
@@ -147,3 +152,29 @@ def _plot(plan: ComparisonPlan, results: Sequence[RunResult], path: Path) -> Non
         axes.set(title=condition, xlabel="seconds", ylabel="top-1 accuracy")
         axes.legend()
     figure.savefig(path)
+
+
+def terminal_chart(plan: ComparisonPlan, results: Sequence[RunResult], condition: str) -> str:
+    """Returns a chart in plain text of the accuracy against time, with the first seed."""
+    import plotext  # not at the top, because it would slow down --help
+
+    figure = plotext.figure
+    figure.clear()
+    figure.plot_size(*_CHART_SIZE)
+    runs = [run for run in results if run.condition == condition and run.seed == plan.seeds[0]]
+    legend = []
+    for run, marker in zip(runs, cycle(_MARKERS)):
+        evaluations = [line for line in run.metrics if line["top1"] is not None]
+        if not evaluations:
+            continue
+        seconds = [line["wall_s"] for line in evaluations]
+        percents = [100 * line["top1"] for line in evaluations]
+        figure.draw(figure.signal(seconds, percents, marker=marker).lines())
+        legend.append(f"{marker} {run.label}")
+    if not legend:
+        return ""
+    figure.ruler("x").lim(0, None)
+    figure.ruler("y").lim(0, 100)
+    # The legend is not in the chart, because it would cover the curves.
+    heading = f"Top-1 accuracy in % against seconds, condition {condition}:  {'   '.join(legend)}"
+    return f"{heading}\n{figure.build().string(colorless=True)}"
