@@ -9,22 +9,7 @@ from functools import partial
 from typing import Any, Literal
 
 from lasgd.algorithms import lasgd
-from lasgd.algorithms.baselines import (
-    ad_psgd,
-    cocod_sgd,
-    d_psgd,
-    diloco,
-    easgd,
-    independent,
-    local_sgd,
-    osgp,
-    overlap_local_sgd,
-    parameter_server,
-    post_local_sgd,
-    sgp,
-    sparseloco,
-    sync_sgd,
-)
+from lasgd.algorithms.baselines import ad_psgd, d_psgd, osgp, parameter_server, sgp, sync_sgd
 from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.core import subroutines
 from lasgd.core.collectives.controller import MIN_SPARSE_ELEMENTS
@@ -55,9 +40,6 @@ class Algorithm:
     """The coroutine that handles point-to-point messages in the background, if any."""
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
-    shares_run_state: bool = True
-    """True if ranks share progress through the status header and finish together. Otherwise each
-    rank stops by itself."""
     supports_fragments: bool = False
     """True if the model can be averaged one fragment per round. Otherwise it is always averaged
     whole."""
@@ -67,11 +49,6 @@ class Algorithm:
     supports_outer_momentum: bool = False
     """True if some of the optimizer's momentum can be converted to outer momentum
     (core/update_rule/hyperparameters.py)."""
-    supports_uneven_steps: bool = True
-    """True if a rank may take fewer local steps than the others and still finish with them."""
-    must_run_after_leaving: bool = True
-    """True if `compute` must keep running after this rank's training loop ends, because other ranks
-    wait for it."""
     supports_elastic: bool = False
     """True if ranks may join and leave between rounds."""
     averages_gradients: bool = False
@@ -144,7 +121,7 @@ class Algorithm:
     @property
     def outer_momentum(self) -> float | None:
         """The configured momentum of LASGD's corrections, or None if it is left to the rule."""
-        # DiLoCo has a setting of the same name, but applies it in its own outer step.
+        # A custom algorithm may have a setting of the same name, for an outer step of its own.
         is_lasgd = isinstance(self.settings, lasgd.AlgorithmSettings)
         return self.settings.outer_momentum if is_lasgd else None
 
@@ -159,15 +136,12 @@ class Algorithm:
 
 def _p2p_algorithm(module: Any) -> Algorithm:
     """Builds the `Algorithm` description for the module of a point-to-point algorithm."""
-    exchange = getattr(module, "exchange", None)
     return Algorithm(
         name=module.__name__.rpartition(".")[2],
         compute=module.compute,
         communicate=subroutines.header_rounds,
-        exchange=exchange,
+        exchange=getattr(module, "exchange", None),
         settings=module.AlgorithmSettings(),
-        # Without `exchange`, the neighbours wait for the messages that `compute` sends.
-        must_run_after_leaving=exchange is None,
         uses_p2p=True,
     )
 
@@ -184,7 +158,6 @@ _ALGORITHMS = {
             supports_compression=True,
             supports_outer_momentum=True,
             supports_elastic=True,
-            must_run_after_leaving=False,
         ),
         Algorithm(
             # As in the paper: the whole model in fp32, without outer momentum.
@@ -192,41 +165,13 @@ _ALGORITHMS = {
             lasgd.compute,
             partial(lasgd.communicate, settings=lasgd.AlgorithmSettings()),
             supports_elastic=True,
-            must_run_after_leaving=False,
         ),
-        Algorithm("local_sgd", local_sgd.compute),
-        Algorithm(
-            "sync_sgd", sync_sgd.compute, supports_uneven_steps=False, averages_gradients=True
-        ),
-        Algorithm(
-            "post_local_sgd",
-            post_local_sgd.compute,
-            settings=post_local_sgd.AlgorithmSettings(),
-            supports_uneven_steps=False,
-        ),
-        Algorithm("diloco", diloco.compute, settings=diloco.AlgorithmSettings()),
-        Algorithm(
-            "sparseloco", sparseloco.compute, settings=sparseloco.AlgorithmSettings(), uses_p2p=True
-        ),
-        Algorithm(
-            "overlap_local_sgd",
-            overlap_local_sgd.compute,
-            settings=overlap_local_sgd.AlgorithmSettings(),
-        ),
-        Algorithm("cocod_sgd", cocod_sgd.compute),
+        Algorithm("sync_sgd", sync_sgd.compute, averages_gradients=True),
         _p2p_algorithm(d_psgd),
         _p2p_algorithm(sgp),
         _p2p_algorithm(osgp),
         _p2p_algorithm(ad_psgd),
         _p2p_algorithm(parameter_server),
-        _p2p_algorithm(easgd),
-        Algorithm(
-            "independent",
-            independent.compute,
-            independent.communicate,
-            shares_run_state=False,
-            must_run_after_leaving=False,
-        ),
     )
 }
 

@@ -71,9 +71,7 @@ def seconds_per_step(
     ]
     run_state = SharedRunState(len(steps), 20 * len(steps))
     seconds = lambda n_bytes, _: round_s * n_bytes / vector.nbytes  # noqa: E731
-    cluster = SimulatedCluster(
-        text, ranks, [run_state], CommunicationModel(seconds, buckets=buckets)
-    )
+    cluster = SimulatedCluster(text, ranks, run_state, CommunicationModel(seconds, buckets=buckets))
     cluster.run()
     assert ranks[0].left_s is not None
     return ranks[0].left_s / ranks[0].counters.local_steps
@@ -123,6 +121,7 @@ def test_overlap_never_costs_time_and_never_saves_more_than_the_backward_pass(ro
     )
 
 
+@pytest.mark.usefixtures("with_local_sgd")
 def test_averages_of_replicas_overlap_with_nothing():
     together = [
         seconds_per_step(2.0, buckets, algorithm="local_sgd") for buckets in (BUCKETS, NO_OVERLAP)
