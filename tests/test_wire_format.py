@@ -27,6 +27,8 @@ from lasgd.core.agreement.run_state import EndReason
 from lasgd.core.status import header
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import SHARED_STATISTICS, RankRequestFlags
+from lasgd.launcher.ddp.attempts import AttemptReport, AttemptStatus
+from lasgd.launcher.elastic.run_outcome import ElasticReport, ElasticStatus
 from lasgd.storage.recording.rank_reports import RankReport
 from lasgd.storage.run_folder.records import RankSummary
 
@@ -110,6 +112,8 @@ def wire_format() -> list[str]:
     )
     lines.add(f"ends {', '.join(EndReason.__members__)}")
     lines.add(f"report {', '.join([*RankReport.model_fields, *RankSummary.model_fields])}")
+    for schema in (AttemptReport, AttemptStatus, ElasticReport, ElasticStatus):
+        lines.add(f"schema {describe(schema)}")
     for values in (header.RankStatusField, RankRequestFlags, Health):
         lines.add(f"values {describe(values)}")
     lines |= {

@@ -1,4 +1,4 @@
-"""When a launcher considers the lighthouse reachable, although two of its threads send requests."""
+"""When an agent considers the first machine reachable, although two of its threads send requests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 from lasgd.launcher.elastic.machine_registry import RunStatus
 
 from lasgd.common.protocol import PROTOCOL_VERSION
-from lasgd.launcher.elastic import machine_registry
 
 LIMIT_S = 10.0
 
@@ -51,9 +50,10 @@ def client():
 
 @pytest.fixture
 def link(client, monkeypatch):
-    monkeypatch.setattr(machine_registry, "StoreClient", lambda *_: client)
-    monkeypatch.setattr(machine_registry, "RETRY_INTERVAL_S", 0)
-    with contextlib.closing(machine_registry.MachineLink(mock.Mock())) as link:
+    monkeypatch.setattr(heartbeat, "StoreClient", lambda *_: client)
+    monkeypatch.setattr(heartbeat, "RETRY_INTERVAL_S", 0)
+    with contextlib.closing(Heartbeat(mock.Mock(), first_report(ElasticReport), RunStatus)) as link:
+        link.start()
         client.wait_request()
         yield link
 

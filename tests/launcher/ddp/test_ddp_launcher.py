@@ -86,6 +86,13 @@ def test_a_different_argument_is_named_without_its_value_and_can_be_allowed(pair
     assert_ended(pair("", "--allow-differences", ["--token", "hunter2"]), 0)
 
 
+def test_a_machine_that_joins_cannot_waive_the_comparison_of_the_commands(run):
+    first = run(FIRST, "")
+    first.wait_printed("--join")
+    second = run(f"{SECOND} --allow-differences", arguments=["--lr=1"])
+    assert_ended([first, second], 2, "add --allow-differences on the first machine")
+
+
 def test_elastic_on_only_one_machine_is_explained(pair):
     _, second = pair("time.sleep(600)", "--elastic")
     assert_ended([second], 1, "--elastic on all or on none")

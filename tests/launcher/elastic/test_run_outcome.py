@@ -8,18 +8,21 @@ from typing import Any
 
 import msgspec
 import pytest
-from lasgd.launcher.elastic.machine_registry import (
-    CLOSED_TIMEOUT_S,
-    OUTAGE_TIMEOUT_S,
-    SILENT_TIMEOUT_S,
-    MachineRegistry,
-    MachineReport,
-    RunStatus,
-)
 
+from lasgd.common.protocol import PROTOCOL_VERSION
 from lasgd.communication.network.authentication import DEAD_CONNECTION_S
 from lasgd.communication.network.key_value_service import RequestRejected
 from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S
+from lasgd.launcher.elastic.run_outcome import (
+    CLOSED_TIMEOUT_S,
+    OUTAGE_TIMEOUT_S,
+    ElasticRegistry,
+    ElasticReport,
+    ElasticStatus,
+)
+
+VERSION = b"%d" % PROTOCOL_VERSION
 
 
 class Run:
@@ -34,14 +37,15 @@ class Run:
             has_started=has_started, has_ended=False, exited=frozenset(), present=()
         )
         self.membership.report_exited = lambda ranks: vars(self.membership).update(exited=ranks)
-        self.registry = MachineRegistry(self.membership, machines, now_s=lambda: self.now_s)
+        self.registry = ElasticRegistry(self.membership, machines, now_s=lambda: self.now_s)
         self.registry.host_connection = host * 16
         self.report("a")
         self.report("b")
 
     def request(self, operation: str, argument: bytes) -> bytes:
         replies: list[bytes] = []
-        self.registry.handle_request(operation, [argument], replies.extend)
+        arguments = [VERSION, argument] if operation == "machine" else [argument]
+        self.registry.handle_request(operation, arguments, replies.extend)
         return b"".join(replies)
 
     def report(
@@ -50,15 +54,17 @@ class Run:
         self.now_s += 0.01
         failure = f"{name} has no bananas" if state == "failed" else ""
         exit_codes = [("abcd".index(name), code)]
-        report = MachineReport(name * 16, name, "", state, failure, exit_codes, leader)
+        report = ElasticReport(
+            name * 16, name, "", state, failure, exit_codes=exit_codes, leader=leader
+        )
         reply = self.request("machine", msgspec.json.encode(report))
-        return msgspec.json.decode(reply, type=RunStatus)
+        return msgspec.json.decode(reply, type=ElasticStatus)
 
     def disconnect(self, name: str) -> None:
         self.now_s += 0.01
         self.request("disconnected", name.encode() * 16)
 
-    def wait(self, seconds: float) -> RunStatus:
+    def wait(self, seconds: float) -> ElasticStatus:
         self.now_s += seconds
         self.registry.tick(self.now_s)
         return self.registry.status
@@ -190,7 +196,7 @@ def test_a_report_that_was_overtaken_by_a_later_one_changes_nothing():
     run = Run()
     run.report("a", "left", 0)
     for state, version in [("finished", 2), ("running", 1)]:
-        report = MachineReport("b" * 16, state=state, version=version)
+        report = ElasticReport("b" * 16, state=state, version=version)
         run.request("machine", msgspec.json.encode(report))
     assert run.registry.status.exit_code == 0
 
@@ -203,7 +209,7 @@ def test_the_first_machine_names_another_one_that_has_failed():
     assert run.registry.names[1] == "b"
 
 
-@pytest.mark.parametrize("field", MachineReport.__struct_fields__)
+@pytest.mark.parametrize("field", ElasticReport.__struct_fields__)
 def test_a_report_with_any_wrong_field_is_rejected(field):
     for wrong in (1.5, {}, [[]], ["x"], "x" * 5000):
         with pytest.raises(RequestRejected):
@@ -215,18 +221,20 @@ class Server:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.registry = MachineRegistry(MembershipService(1), 1, lambda: self.now_s)
+        self.registry = ElasticRegistry(MembershipService(1), 1, lambda: self.now_s)
 
-    def report(self, number: int, host: str = "pc", place: str = "", **fields) -> list[RunStatus]:
+    def report(
+        self, number: int, host: str = "pc", place: str = "", **fields
+    ) -> list[ElasticStatus]:
         """Returns a list that receives the reply."""
         replies = []
         phase = self.registry.status.phase
-        report = MachineReport(f"{number:016x}", host, place, known_phase=phase, **fields)
+        report = ElasticReport(f"{number:016x}", host, place, known_phase=phase, **fields)
         payload = msgspec.json.encode(report)
         self.registry.handle_request(
             "machine",
-            [payload],
-            lambda r: replies.append(msgspec.json.decode(r[0], type=RunStatus)),
+            [VERSION, payload],
+            lambda r: replies.append(msgspec.json.decode(r[0], type=ElasticStatus)),
         )
         return replies
 
@@ -237,7 +245,7 @@ class Server:
 
 
 def test_names_are_unique_and_a_command_that_is_repeated_keeps_its_name(monkeypatch):
-    monkeypatch.setattr("lasgd.launcher.elastic.machine_registry.host_name", lambda: "pc")
+    monkeypatch.setattr("lasgd.launcher.elastic.run_outcome.host_name", lambda: "pc")
     server = Server()
     server.report(1, place="a")
     server.report(2, "laptop")

@@ -28,7 +28,7 @@ from lasgd.communication.network.sockets import parse_address
 from lasgd.communication.network.store_client import StoreClient
 from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.invitation import Invitation
-from lasgd.launcher.network.listener import LighthouseOptions
+from lasgd.launcher.network.listener import EXPIRY_S, TOUCH_INTERVAL_S, LighthouseOptions, Listener
 from lasgd.system import files
 from lasgd.system.terminal import quote_command
 from ports import free_port
@@ -122,6 +122,32 @@ def test_the_invitation_file_of_another_user_is_refused(capsys, monkeypatch, tmp
     )
 
 
+def secret_of(invitation: Invitation) -> str:
+    return invitation.secret.environment()["LASGD_SECRET"]
+
+
+@pytest.mark.parametrize(("age_s", "is_kept"), [(EXPIRY_S - 60, True), (EXPIRY_S + 60, False)])
+def test_an_invitation_expires_when_it_has_not_been_used_for_a_week(tmp_path, age_s, is_kept):
+    file = tmp_path / "file"
+    with host(invitation_file=file) as first:
+        os.utime(file, 2 * (time.time() - age_s,))
+    with host(invitation_file=file) as second:
+        assert (secret_of(second.local) == secret_of(first.local)) == is_kept
+        assert secret_of(Invitation.read(str(file))) == secret_of(second.local)
+
+
+def test_a_run_of_more_than_a_week_keeps_its_invitation_valid(tmp_path):
+    file = tmp_path / "file"
+    listener = Listener(LighthouseOptions(host="127.0.0.1", port=0), file, "")
+    with listener.serve([]):
+        os.utime(file, (0, 0))
+        listener.tick(time.perf_counter() + 2 * TOUCH_INTERVAL_S)
+    for thread in threading.enumerate():
+        if thread.name == "lasgd-invitation":
+            thread.join(10)
+    assert time.time() - file.stat().st_mtime < EXPIRY_S
+
+
 def test_every_truncation_and_every_changed_character_is_noticed():
     start = TEXT.rindex("-") + 1
     changed = [TEXT[:i] + "AB"[TEXT[i] == "A"] + TEXT[i + 1 :] for i in range(start, len(TEXT) - 1)]
@@ -207,7 +233,7 @@ def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has
     capsys, monkeypatch
 ):
     monkeypatch.setattr("lasgd.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999)
-    monkeypatch.setattr("lasgd.launcher.elastic.machine_registry.PROTOCOL_VERSION", 999)
+    monkeypatch.setattr("lasgd.launcher.control.machine_registry.PROTOCOL_VERSION", 999)
     options_of_host = LighthouseOptions(host="127.0.0.1", port=0)
     with Lighthouse(options_of_host, "") as lighthouse:
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())

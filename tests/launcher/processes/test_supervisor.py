@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand
+from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand, StopRules
 from lasgd.system.signals import STOP_SIGNALS
 
 pytestmark = pytest.mark.posix  # tests/system tests the signals of all systems
@@ -52,7 +52,7 @@ def test_a_signal_that_is_no_ctrl_c_often_comes_twice_and_counts_once(supervisor
 def test_sigterm_that_comes_twice_makes_ranks_leave_and_does_not_end_the_run_of_the_others(
     command,
 ):
-    with ProcessSupervisor({0: command}, forwards_sigterm=True) as supervisor:
+    with ProcessSupervisor({0: command}, rules=StopRules([signal.SIGTERM])) as supervisor:
         send_twice(signal.SIGTERM)
         assert not supervisor.wait_ended().interrupted
 
@@ -61,3 +61,13 @@ def test_sigterm_that_comes_twice_makes_ranks_leave_and_does_not_end_the_run_of_
 def test_a_second_ctrl_c_kills(supervisor):
     send_twice(signal.SIGINT)
     assert supervisor.wait_ended().ended[0].code == -signal.SIGKILL
+
+
+@pytest.mark.processes
+def test_a_rank_that_ignores_the_request_to_stop_is_killed_after_the_grace_period(tmp_path):
+    # SIGINT is blocked when a rank starts, and this one never unblocks it.
+    argv = sys.executable, "-S", "-c", "import signal; signal.pause()"
+    command = RankCommand(argv, {}, tmp_path / "error.json", log=None)
+    with ProcessSupervisor({0: command}, rules=StopRules(grace_s=0.0)) as supervisor:
+        supervisor.request_stop(signal.SIGINT)
+        assert supervisor.wait_ended().ended[0].code == -signal.SIGKILL

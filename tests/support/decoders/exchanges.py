@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import msgspec
 import torch
-from lasgd.launcher.ddp.rendezvous import Machine, Outcome, Rendezvous, RunSettings
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
@@ -25,6 +25,7 @@ from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
 from lasgd.ddp.timing import IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
+from lasgd.launcher.ddp.attempts import AttemptRegistry, AttemptReport, Offer, Outcome, RunSettings
 from lasgd.runtime.membership.broadcast import (
     MAX_RESIZED_ELEMENTS,
     digest,
@@ -199,24 +200,28 @@ def rank_report_seeds() -> list[bytes]:
 
 @contextlib.contextmanager
 def agent_requests() -> Process:
-    """The first three messages join an attempt of `lasgd run`, and the others are reports."""
+    """Each message is the report of an agent of a DDP program."""
 
     def process(data: bytes) -> None:
-        rendezvous = Rendezvous(RunSettings(2, 0, 60.0))
-        for index, payload in enumerate(messages_of(data)):
-            operation = "join ddp" if index < 3 else "report ddp"
+        registry = AttemptRegistry(RunSettings(2, 0, 60.0))
+        registry.tickets[0] = "first"
+        for payload in messages_of(data):
             with contextlib.suppress(RequestRejected):
-                rendezvous.handle_request(operation, [b"%d" % PROTOCOL_VERSION, payload], len)
-        rendezvous.tick(float("inf"))
-        assert_printable((rendezvous.outcome or Outcome()).message)
+                registry.handle_request("attempt", [b"%d" % PROTOCOL_VERSION, payload], len)
+        registry.tick(float("inf"))
+        assert_printable((registry.outcome or Outcome()).message)
 
     yield process
 
 
 def agent_request_seeds() -> list[bytes]:
-    first = Machine(0, "a", "", "a" * 16, 2, "10.0.0.1:1", {"--lr": "1"}, False, False)
-    second = first._replace(position=1, agent_id="b" * 16)
-    return [sequence(*map(encode, (first, second, first, ("b" * 16, Outcome(1, "failed"), 600.0))))]
+    offer = Offer("first", 2, "10.0.0.1:1", {"--lr": "1"}, False)
+    reports = [
+        AttemptReport("a" * 16, "a", offer=offer),
+        AttemptReport("b" * 16, "b", offer=offer._replace(ticket="")),
+        AttemptReport("b" * 16, state="failed", reason="failed", exit_code=1, timeout_s=600.0),
+    ]
+    return [sequence(*map(msgspec.json.encode, reports))]
 
 
 @contextlib.contextmanager

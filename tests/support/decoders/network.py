@@ -17,7 +17,6 @@ from typing import Any
 from unittest import mock
 
 import msgspec
-from lasgd.launcher.elastic.machine_registry import MachineRegistry, MachineReport, RunStatus
 
 from decoders.target import (
     EndOfInput,
@@ -52,6 +51,7 @@ from lasgd.communication.network.store_server import (
 from lasgd.communication.rendezvous import lighthouse_client
 from lasgd.communication.rendezvous.membership_messages import allocate_rank
 from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.launcher.elastic.run_outcome import ElasticRegistry, ElasticReport, ElasticStatus
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.runtime.membership.frozen_weights import decode_request
 
@@ -162,7 +162,7 @@ def membership_requests() -> Process:
     def process(data: bytes) -> None:
         now_s = 0.0
         membership = MembershipService(2, lambda: now_s, is_new=True)
-        registry = MachineRegistry(membership, 2, now_s=lambda: now_s)
+        registry = ElasticRegistry(membership, 2, now_s=lambda: now_s)
         for request in messages_of(data):
             operation, *arguments = frames_of(request)
             name = operation.decode(errors="replace")
@@ -207,13 +207,15 @@ def membership_request_seeds() -> list[bytes]:
     change = request(b"next_generation", 0, failed="g", **status)
     finished = message(
         b"machine",
+        b"%d" % PROTOCOL_VERSION,
         msgspec.json.encode(
-            MachineReport(OWN.name, state="finished", exit_codes=[(0, 0), (2, None)], leader=0)
+            ElasticReport(OWN.name, state="finished", exit_codes=[(0, 0), (2, None)], leader=0)
         ),
     )
     failed = message(
         b"machine",
-        msgspec.json.encode(MachineReport(PEER.name, state="failed", reason="rank 1 has failed")),
+        b"%d" % PROTOCOL_VERSION,
+        msgspec.json.encode(ElasticReport(PEER.name, state="failed", reason="rank 1 has failed")),
     )
     return [
         sequence(
@@ -290,7 +292,9 @@ def lighthouse_replies() -> Process:
 
     def process(data: bytes) -> None:
         client.replies = (message(OK, reply) for reply in messages_of(data))
-        assert_printable(client.request_json("machine", timeout_s=0.0, schema=RunStatus).summary)
+        assert_printable(
+            client.request_json("machine", timeout_s=0.0, schema=ElasticStatus).summary
+        )
         allocate_rank(client)
         rendezvous.wait_initial(math.inf)
         for contact in rendezvous.contacts.values():
@@ -310,7 +314,7 @@ def lighthouse_reply_seeds() -> list[bytes]:
         "is_complete": False,
         "protocol": PROTOCOL_VERSION,
     }
-    status = msgspec.json.encode(RunStatus(PROTOCOL_VERSION, has_started=True, host_ranks=[0]))
+    status = msgspec.json.encode(ElasticStatus(PROTOCOL_VERSION, has_started=True, host_ranks=[0]))
     return [
         sequence(status, allocation, assignment),
         sequence(status, allocation, refusal, running),

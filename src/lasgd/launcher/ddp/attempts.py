@@ -204,36 +204,38 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
     def _start_if_complete(self, attempt: _Attempt) -> None:
         # The connections of earlier attempts would add up to MAX_MACHINES.
         self._machines = {key: each for key, each in self._machines.items() if each.is_connected}
-        candidates = []
-        for connection, machine in self._machines.items():
-            report = machine.report
-            if report.offer and connection not in self._places:
-                # The order does not depend on who arrives first, so a restart keeps the ranks.
-                order = (
-                    self._position(report.offer),
-                    report.host,
-                    report.place,
-                    report.offer.address,
-                )
-                candidates.append((order, machine, report.offer))
-        chosen = sorted(candidates, key=lambda each: each[0])[: self.settings.machines]
-        offers = [offer for _, _, offer in chosen]
-        if len(offers) < self.settings.machines or self._position(offers[0]) != 0:
-            return
+        offers = {
+            connection: machine.report.offer
+            for connection, machine in self._machines.items()
+            if machine.report.offer and connection not in self._places
+        }
 
-        machines: dict[str, Machine[AttemptReport]] = {}
-        for number, (_, machine, _) in enumerate(chosen, start=1):
-            name = machine.report.host
-            while name in machines:
+        # The order does not depend on who arrives first, so a restart keeps the ranks.
+        def order(connection: str) -> tuple[int, str, str, str]:
+            report = self._machines[connection].report
+            offer = offers[connection]
+            return self._position(offer), report.host, report.place, offer.address
+
+        chosen = sorted(offers, key=order)[: self.settings.machines]
+        if len(chosen) == self.settings.machines and self._position(offers[chosen[0]]) == 0:
+            self._start(attempt, {connection: offers[connection] for connection in chosen})
+
+    def _start(self, attempt: _Attempt, offers: dict[str, Offer]) -> None:
+        """Gives the machines their ranks, in the order of `offers`, whose keys are connections."""
+        names: dict[str, str] = {}
+        for number, connection in enumerate(offers, start=1):
+            name = self._machines[connection].report.host
+            while name in names.values():
                 name += f"#{number}"
-            machines[name] = machine
-        attempt.machines = machines
-        ranks = {name: offer.ranks for name, offer in zip(machines, offers, strict=True)}
-        for name, offer in zip(machines, offers, strict=True):
-            place = self.settings, self._run_id, attempt.number, ranks, name, offers[0].address
-            self._places[machines[name].report.connection] = attempt, Assignment(*place)
-            if problem := self._compare(offers[0], offer):
-                message = f"{next(iter(machines))} and {name} differ in {problem}"
+            names[connection] = name
+        attempt.machines = {name: self._machines[connection] for connection, name in names.items()}
+        ranks = {name: offers[connection].ranks for connection, name in names.items()}
+        first, *_ = offers
+        for connection, name in names.items():
+            place = self.settings, self._run_id, attempt.number, ranks, name, offers[first].address
+            self._places[connection] = attempt, Assignment(*place)
+            if problem := self._compare(offers[first], offers[connection]):
+                message = f"{names[first]} and {name} differ in {problem}"
                 self._decide(attempt, Outcome(REFUSED, message))
 
     def _position(self, offer: Offer) -> int:

@@ -192,9 +192,8 @@ class ElasticAgent(Agent[ElasticReport, ElasticStatus]):
         deadline_s = time.perf_counter() + LEADER_TIMEOUT_S
         notice = "waiting for the leader's script to end on another machine; Ctrl-C stops waiting"
         for _ in poll_until_signal(notice):
-            is_reachable = (
-                heartbeat.is_reachable
-            )  # read first, because the last reply precedes a loss
+            # This is read first, because the last reply precedes a loss.
+            is_reachable = heartbeat.is_reachable
             if heartbeat.status.exit_code is not None:
                 return heartbeat.status.summary
             # The lighthouse is gone, and the leader was still running on its machine. A status from
