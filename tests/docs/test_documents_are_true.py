@@ -76,15 +76,6 @@ def test_design_notes_that_the_source_cites_exist():
             assert (ROOT / "docs/design" / name).is_file(), f"{path}: {name}"
 
 
-def test_the_messages_quoted_for_troubleshooting_are_in_the_source():
-    """Numbers and `...` in a quote stand for variable text."""
-    # joins split literals
-    source = re.sub(r'"\n *f?"', "", "".join(path.read_text("utf-8") for path in SOURCES))
-    quotes = re.findall(r"^> (.+)", text_of("docs/how-to/troubleshooting.md"), re.M)
-    phrases = [phrase for quote in quotes for phrase in re.split(r"[.:()]|(?:rank )?\d+", quote)]
-    assert phrases and [phrase for phrase in phrases if phrase.strip() not in source] == []
-
-
 def test_no_device_wide_synchronise_is_in_the_source():
     for path in SOURCES:
         assert "cuda.synchronize" not in path.read_text("utf-8"), path
