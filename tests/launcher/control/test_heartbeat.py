@@ -1,4 +1,4 @@
-"""When an agent considers the first machine reachable, although two of its threads send requests."""
+"""When the first machine counts as reachable, although two threads send requests to it."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from concurrent.futures import Future
 from unittest import mock
 
 import pytest
-from lasgd.launcher.elastic.machine_registry import RunStatus
 
 from lasgd.common.protocol import PROTOCOL_VERSION
+from lasgd.launcher.control import heartbeat
+from lasgd.launcher.control.heartbeat import Heartbeat, RunStatus, first_report
+from lasgd.launcher.elastic.run_outcome import ElasticReport
 
 LIMIT_S = 10.0
 

@@ -4,12 +4,6 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from lasgd.launcher.ddp.rendezvous import (
-    Outcome,
-    RunSettings,
-    digest_parts,
-    find_differences,
-)
 
 from lasgd.common.protocol import PROTOCOL_VERSION
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
