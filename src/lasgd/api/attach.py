@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from lasgd.algorithms import registry
 from lasgd.api.arguments import check_arguments, check_model, combine_models, unwrap_optimizers
 from lasgd.api.launcher_link import LauncherLink
-from lasgd.api.planning import shared_settings, wait_plan, wait_synchronized
+from lasgd.api.planning import shared_settings, wait_synchronized
 from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.common.rank_state_file import STATE_FILE
@@ -28,9 +28,10 @@ from lasgd.communication.transport.base import Transport
 from lasgd.config import AveragingConfig
 from lasgd.core.agreement.timeouts import ROUND_TIMEOUT_S
 from lasgd.runtime.averaging import Averaging
+from lasgd.runtime.construction import wait_workers
 from lasgd.runtime.membership.initial_sync import check_writable
 from lasgd.runtime.nodes.role_selection import wait_role
-from lasgd.runtime.run_plan import RunArguments
+from lasgd.runtime.run_plan import RunArguments, RunPlan
 from lasgd.runtime.training_loop import RankRuntime, close_previous_runs
 from lasgd.storage.recording.trackers import Tracker
 from lasgd.storage.run_files import RunFiles, create_run_files
@@ -144,6 +145,13 @@ def _wait_attached(
             return connect(config, resumes=files.saves_checkpoints)
         return given if isinstance(given, RankGroup) else RankGroup.from_transport(given)
 
+    def wait_initial(plan: RunPlan) -> Mapping[int, int]:
+        files.open(plan, shared_settings(plan))
+        _on_error(cleanup, files.release)
+        batch_sizes = wait_synchronized(plan, files)
+        files.wait_restored(plan)
+        return batch_sizes
+
     close_previous_runs(arguments.optimizers)
     with _explaining_out_of_memory(), ExitStack() as cleanup:
         # 1. Is this rank alone, or part of a multi-GPU node?
@@ -157,15 +165,11 @@ def _wait_attached(
         group = role.wait_group(config, wait_group)
         _on_error(cleanup, group.leave)
 
-        # 3. Agree on the settings, and on the initial weights or a checkpoint.
-        plan = wait_plan(arguments, role, group, files)
-        files.open(plan, shared_settings(plan))
-        _on_error(cleanup, files.release)
-        batch_sizes = wait_synchronized(plan, files)
-        files.wait_restored(plan)
+        # 3. Agree on the settings and on the initial weights or a checkpoint. Create the workers.
+        workers = wait_workers(replace(arguments, warn=files.warn), role, group, wait_initial)
 
-        # 4. Create the background workers, and hook into the optimizers.
-        runtime = RankRuntime(plan, batch_sizes)
+        # 4. Hook into the optimizers.
+        runtime = RankRuntime(workers, has_other_saver=files.is_recorded)
         _on_error(cleanup, runtime.close)
         files.bind(runtime)
 

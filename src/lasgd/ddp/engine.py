@@ -10,21 +10,17 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.algorithms import registry
-from lasgd.api.planning import wait_plan
 from lasgd.common.errors import ConfigurationError
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.communication.transport.peers import Peers
 from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
-from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.dtensors import is_dtensor, local_tensor
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.core.update_rule.families import VARIABLE, family_of
@@ -34,18 +30,16 @@ from lasgd.ddp.machines import Cluster
 from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.unaveraged import ChangeWatch, read_buffer
-from lasgd.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.runtime.construction import wait_workers
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.nodes.role_selection import wait_node_role
 from lasgd.runtime.optimizer.override import has_torch_step
 from lasgd.runtime.optimizer.step_hooks import (
-    OptimizerHooks,
     check_optimizers,
     optimizer_parameters,
 )
-from lasgd.runtime.run_plan import RunArguments, RunPlan
+from lasgd.runtime.run_plan import RunArguments
 from lasgd.runtime.workers import RankWorkers
-from lasgd.storage.run_files import RunFiles
 
 IDLE_S = 10.0
 IDLE_STEPS = 4
@@ -80,8 +74,7 @@ class Engine:
         self.averaged = [slot.tensor() for slot in FlatLayout(model, model.parameters()).slots]
         cluster.wait_broadcast(self.averaged, "the weights", grid and grid.ranks)
         peers = cluster.wait_new_peers(grid and grid.ranks)
-        plan = _wait_plan(cluster, peers, model, optimizers)
-        plan = replace(plan, warn=report, inform=self._inform)
+        self._workers = workers = _wait_workers(cluster, peers, model, optimizers, self._inform)
         self.link_share = LinkShare(cluster, peers, grid.row.size() if grid else 1)
         self._is_link_faster = False
         # ZeRO copies its master weights to the model within the step.
@@ -95,14 +88,9 @@ class Engine:
             lambda: [read_buffer(*place) for _, _, place in self._buffers], cluster.leaders
         )
 
-        batch_sizes = dict.fromkeys(plan.group.members, plan.batch_size)
-        self._workers = workers = RankWorkers(plan, batch_sizes, lambda: self._hooks.is_in_use)
-        self._hooks = OptimizerHooks(
-            optimizers,
+        workers.hook_into_optimizers(
             self._before_step,
             self._after_step,
-            averages_gradients=False,
-            writes=workers.write_monitor,
             expects_backward=lambda: any(each.expects_pass for each in reductions),
         )
         self.context = workers.context
@@ -174,7 +162,6 @@ class Engine:
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
         self._say_first_line()
-        self._hooks.remove()
         self._resume_rounds(float("inf"))
         self._workers.close()
         # A GPU may still be merging from the buffers that are about to be freed.
@@ -184,7 +171,7 @@ class Engine:
         # FSDP gives a parameter a new shard if the program moves its model.
         for name, parameter in self._shards.items():
             self._model._parameters[name] = local_tensor(parameter).detach()
-        if self.context.lifecycle.phase is LifecyclePhase.READY:
+        if not self._workers.has_started:
             # If averaging began in the closure of a step, that step has run without hooks.
             self._workers.write_monitor.accept()
             self._workers.start()
@@ -282,9 +269,13 @@ def _find_unsupported_shards(model: Any, optimizers: Sequence[Optimizer]) -> str
     return ""
 
 
-def _wait_plan(
-    cluster: Cluster, peers: Peers, model: nn.Module, optimizers: Sequence[Optimizer]
-) -> RunPlan:
+def _wait_workers(
+    cluster: Cluster,
+    peers: Peers,
+    model: nn.Module,
+    optimizers: Sequence[Optimizer],
+    inform: Callable[[str], None],
+) -> RankWorkers:
     has_one_build = len({contact.gloo_build for contact in peers.contacts}) == 1
     allows_gloo = AveragingConfig().transport != "zeromq"  # which LASGD_TRANSPORT may demand
     vote = cluster.is_fast and has_one_build and allows_gloo
@@ -299,15 +290,6 @@ def _wait_plan(
         role = wait_node_role(model, model, cluster.node_group, peers, config)
     group = role.wait_group(config, lambda: RankGroup.from_transport(connect(peers, MAX_TIMEOUT_S)))
     arguments = RunArguments(
-        optimizers=optimizers,
-        samples=UNLIMITED_SAMPLES,
-        seconds=None,
-        batch_size=1,
-        algorithm=registry.find("lasgd"),
-        adapt_steps=True,
-        weighting=None,
-        timeout_s=MAX_TIMEOUT_S,
-        config=config,
+        optimizers=optimizers, config=config, warn=report, inform=inform, node_sizes=node_sizes
     )
-    plan = wait_plan(arguments, role, group, RunFiles(()))
-    return replace(plan, node_sizes=node_sizes)
+    return wait_workers(arguments, role, group)

@@ -4,7 +4,8 @@ Read these modules first, in this order:
 
     averaging.py      `Averaging`, the object that a training loop calls
     training_loop.py  implements `Averaging`: start, step boundary, `close` and the leader
-    run_plan.py       the decisions of `attach`, from which the runtime is built
+    construction.py   the constructor, which `attach` and the drop-in both call
+    run_plan.py       its arguments, and the decisions from which the workers are built
     workers.py        creates the replica, the threads and the monitors, and connects them
     engine/           executes the algorithm: the step driver and the communicator thread
     run_ending.py     takes a rank from the end of its training loop to the final average

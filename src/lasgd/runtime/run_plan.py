@@ -1,33 +1,51 @@
-"""The arguments and the decisions of `lasgd.attach`, from which a rank's runtime is built."""
+"""The arguments and the decisions from which a rank's runtime is built."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch.optim import Optimizer
 
-from lasgd.algorithms.registry import Algorithm
+from lasgd.algorithms.registry import Algorithm, find
+from lasgd.common.rank_state_file import detail_level
 from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.config import AveragingConfig
+from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.runtime.nodes.role import Role
 
 
+def _log_rule(description: str) -> None:
+    logging.getLogger("lasgd.hyperparameters").log(detail_level(), description)
+
+
 @dataclass(frozen=True, kw_only=True)
 class RunArguments:
-    """The arguments of `attach` that the runtime needs, in normalized form."""
+    """What the runtime needs to know. The first fields are the arguments of `attach`.
+
+    By default, LASGD runs without a budget and without a timeout, until the workers are closed.
+    """
 
     optimizers: Sequence[Optimizer]
-    samples: int | None
-    seconds: float | None
-    batch_size: int
-    algorithm: Algorithm
-    adapt_steps: bool
-    weighting: str | None
-    timeout_s: float
     config: AveragingConfig
+    samples: int | None = UNLIMITED_SAMPLES
+    seconds: float | None = None
+    batch_size: int = 1
+    algorithm: Algorithm = field(default_factory=lambda: find("lasgd"))
+    adapt_steps: bool = True
+    weighting: str | None = None
+    timeout_s: float = MAX_TIMEOUT_S
+
+    warn: Callable[[str], None] = logging.getLogger("lasgd").warning
+    """Receives the problems that do not end the run. Any thread may call it."""
+    inform: Callable[[str], None] = _log_rule
+    """Receives the description of the update rule."""
+    node_sizes: Mapping[int, int] | None = None
+    """The number of ranks of each member. It is set only if all ranks take the same steps, as in a
+    DDP program."""
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
@@ -55,15 +73,6 @@ class RunPlan(RunArguments):
     """Whether local hyperparameters replace the user's values during optimizer steps."""
     low_precision: Sequence[bool]
     """For each parameter group, whether it has 16 bits on any initial rank."""
-    warn: Callable[[str], None]
-    """Receives the problems that do not end the run. Any thread may call it."""
-    inform: Callable[[str], None]
-    """Receives the description of the update rule."""
-    has_other_saver: bool
-    """Whether a recorder saves the final model, even if the leader is lost."""
-    node_sizes: Mapping[int, int] | None = None
-    """The number of ranks of each member. It is set only if all ranks take the same steps, as in a
-    DDP program."""
 
     @property
     def fragments(self) -> int:

@@ -11,7 +11,7 @@ import os
 import sys
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from torch.optim import Optimizer
@@ -26,9 +26,7 @@ from lasgd.runtime.data.batch_iterator import Batch, BatchIterator, LoopPosition
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.mean_model import MeanModelProvider
-from lasgd.runtime.optimizer.step_hooks import OptimizerHooks
 from lasgd.runtime.run_ending import RunEnding
-from lasgd.runtime.run_plan import RunPlan
 from lasgd.runtime.seeding import RunSeeds, reseed_after_resume
 from lasgd.runtime.usage_checks import UsageChecks
 from lasgd.runtime.workers import RankWorkers
@@ -104,11 +102,12 @@ class RankRuntime:
     instead, because this class is not stable.
     """
 
-    def __init__(self, plan: RunPlan, batch_sizes: Mapping[int, int]):
-        """Creates the workers and hooks into the optimizers. Collective.
+    def __init__(self, workers: RankWorkers, has_other_saver: bool):
+        """Takes ownership of the `workers`, and hooks into the optimizers.
 
-        It takes ownership of the plan's group and role.
+        `has_other_saver` says whether a recorder saves the final model, even without a leader.
         """
+        plan = workers.plan
         self.role = plan.role
         self.group = plan.group
         self.algorithm = plan.algorithm
@@ -118,8 +117,7 @@ class RankRuntime:
         self.close_reason: str | None = None
         """The reason why this rank left before the run finished, or None."""
 
-        # The workers' optimizer hooks must precede ours, which may raise an error after a step.
-        self.workers = workers = RankWorkers(plan, batch_sizes, lambda: self._hooks.is_in_use)
+        self.workers = workers
         self.context = context = workers.context
         self.replica = context.replica
         self.counters = context.counters
@@ -129,16 +127,10 @@ class RankRuntime:
         """The progress of the run as the training loop sees it, equal on all ranks of a node."""
         self.communicator = workers.communicator
         self.metrics_logger = workers.metrics_logger
-        self._hooks = OptimizerHooks(
-            plan.optimizers,
-            self._before_step,
-            self._after_step,
-            plan.algorithm.averages_gradients,
-            workers.write_monitor,
-        )
+        self._hooks = workers.hook_into_optimizers(self._before_step, self._after_step)
 
         self.leadership = Leadership(
-            plan.group, self.run_state, plan.role.is_member, plan.has_other_saver
+            plan.group, self.run_state, plan.role.is_member, has_other_saver
         )
         self.ending = RunEnding(plan, workers)
         self.mean = MeanModelProvider(plan.role, workers, self.ending)
@@ -217,7 +209,7 @@ class RankRuntime:
 
     def ensure_started(self) -> None:
         """Calls `start` unless that has been done."""
-        if self.lifecycle.phase is LifecyclePhase.READY:
+        if not self.workers.has_started:
             self.start()
 
     def wait_attached(self) -> None:
@@ -314,7 +306,7 @@ class RankRuntime:
     def _before_step(self) -> None:
         if os.getpid() != self._pid:  # a forked worker inherits the hooks, but not the threads
             return
-        if self.lifecycle.phase is LifecyclePhase.READY:
+        if not self.workers.has_started:
             self.start()
             self.counters.skip_step_duration()  # its forward and backward passes are over
         self.workers.before_step()
@@ -363,13 +355,11 @@ class RankRuntime:
         """Implements `Averaging.close`."""
         if self.is_closed or os.getpid() != self._pid:
             return
-        has_started = self.lifecycle.phase is not LifecyclePhase.READY
-        if reason is None and has_started and not self.communicator.ended.is_set():
+        if reason is None and self.workers.has_started and not self.communicator.ended.is_set():
             reason = "its averaging was closed before the run finished"
         self.close_reason = reason
 
         atexit.unregister(self._at_exit)
-        self._hooks.remove()
         self._checks.close()
         self.loop.close()
         self._seeds.close()

@@ -12,7 +12,7 @@ from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, format_count
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.agreement.timeouts import THREAD_TIMEOUT_S
-from lasgd.core.model.hooks import NO_HOOKS, ReplicaHooks, TensorTest
+from lasgd.core.model.hooks import NO_HOOKS, ReplicaHooks
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.health import WARM_UP_STEPS
 from lasgd.core.status.rank_counters import RankCounters
@@ -28,6 +28,7 @@ from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
 from lasgd.runtime.engine.write_monitor import WriteMonitor
 from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.membership.frozen_weights import FrozenWeightServer, TrainedParameterMonitor
 from lasgd.runtime.membership.initial_sync import sent_to_joining_ranks
 from lasgd.runtime.membership.manager import MembershipManager
@@ -38,7 +39,7 @@ from lasgd.runtime.monitoring.watchdogs import ParentWatchdog
 from lasgd.runtime.optimizer.drift_correction import DriftCorrection
 from lasgd.runtime.optimizer.override import HyperparameterOverride, has_torch_step
 from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
-from lasgd.runtime.optimizer.step_hooks import clear_state
+from lasgd.runtime.optimizer.step_hooks import OptimizerHooks, clear_state
 from lasgd.runtime.placement import Placement, begins_on_host
 from lasgd.runtime.run_plan import RunPlan
 
@@ -55,17 +56,12 @@ CAPTURED_STEP = (
 class RankWorkers:
     """Owns the objects that average one rank's model, and passes calls between them."""
 
-    def __init__(
-        self,
-        plan: RunPlan,
-        batch_sizes: Mapping[int, int],
-        tensors_in_use: Callable[[], TensorTest | None],
-    ):
+    def __init__(self, plan: RunPlan, batch_sizes: Mapping[int, int]):
         """Creates the workers and opens the algorithm's connections, but starts no thread.
 
         Collective. `batch_sizes` has the samples per step of each initial member.
         """
-        self._plan = plan
+        self.plan = plan
         self._has_peers = plan.group.planned_world_size > 1
         self.optimizers = list(plan.optimizers)
         self.components: list[RuntimeComponent] = []
@@ -73,8 +69,9 @@ class RankWorkers:
         self.override: HyperparameterOverride | None = None
         self._drift_correction: DriftCorrection | None = None
         self._on_mean = NO_HOOKS.on_mean
+        self._hooks: OptimizerHooks | None = None
 
-        self.context = self._create_context(batch_sizes, tensors_in_use)
+        self.context = self._create_context(batch_sizes)
         self._replica = self.context.replica
         self.sync = plan.role.create_sync(self.context, self._reset_optimizers)
         self._create_rounds()
@@ -92,16 +89,14 @@ class RankWorkers:
 
     # Construction
 
-    def _create_context(
-        self, batch_sizes: Mapping[int, int], tensors_in_use: Callable[[], TensorTest | None]
-    ) -> RankContext:
-        plan = self._plan
+    def _create_context(self, batch_sizes: Mapping[int, int]) -> RankContext:
+        plan = self.plan
         run_state = _create_run_state(plan)
         hooks = ReplicaHooks(
             on_recovery=lambda: self.sync.record_recovery(),
             on_apply=lambda fragment: self.sync.record_applied(fragment),
             may_merge=lambda: self.sync.may_merge(),
-            tensors_in_use=tensors_in_use,
+            tensors_in_use=lambda: self._hooks and self._hooks.is_in_use,
             on_mean=lambda views, get_mean: self._on_mean(views, get_mean),
             lr_scale=lambda: self.sync.conditions().lr_scale,
             training_stage=self._training_stage,
@@ -133,7 +128,7 @@ class RankWorkers:
 
     def _create_rounds(self) -> None:
         """Creates the write monitor, the communicator and the objects that run on its thread."""
-        plan = self._plan
+        plan = self.plan
         context = self.context
         replica = context.replica
         self.write_monitor = WriteMonitor(
@@ -168,7 +163,7 @@ class RankWorkers:
 
     def _create_step_components(self) -> None:
         """Creates the components that are called at every optimizer step."""
-        plan = self._plan
+        plan = self.plan
         context = self.context
         group = plan.group
 
@@ -194,7 +189,7 @@ class RankWorkers:
             self.components.append(P2PWorker(context, self.p2p))
 
     def _create_weight_server(self) -> FrozenWeightServer:
-        plan = self._plan
+        plan = self.plan
         frozen = sent_to_joining_ranks(plan.role.averaged, plan.layout)
         return FrozenWeightServer(
             plan.group,
@@ -213,12 +208,12 @@ class RankWorkers:
             context.counters,
             self.stats,
             samples=lambda: context.run_state.samples,
-            warn=self._plan.warn,
+            warn=self.plan.warn,
         )
         self.components.append(self.metrics_logger)
 
     def _create_override(self) -> None:
-        plan = self._plan
+        plan = self.plan
         self.override = override = HyperparameterOverride(
             self.optimizers,
             self.sync.conditions,
@@ -233,7 +228,7 @@ class RankWorkers:
 
     def _create_optimizer_probes(self) -> None:
         """Checks how each custom optimizer changes the parameters."""
-        if self._plan.algorithm.averages_gradients or not self._has_peers:
+        if self.plan.algorithm.averages_gradients or not self._has_peers:
             return
         for optimizer in self.optimizers:
             if has_torch_step(optimizer):
@@ -244,17 +239,17 @@ class RankWorkers:
     def _create_drift_correction(self) -> None:
         weighting = self.context.run_state.shard_weighting
         # The ranks of a node must keep equal gradients, but only its leader knows the drift.
-        if weighting is not None and self._plan.role.is_alone:
+        if weighting is not None and self.plan.role.is_alone:
             self._drift_correction = DriftCorrection(self.optimizers, self._replica, weighting)
             self.components.append(self._drift_correction)
             self._on_mean = self._drift_correction.add_drift
-        elif self._plan.weighting is None and self._plan.can_weight:
+        elif self.plan.weighting is None and self.plan.can_weight:
             round_format = self.context.run_state.round_format
             self._on_mean = UnlikeDataWarning(self._replica, round_format, self.warn).add
 
     def _describe_rule(self, conditions: Conditions) -> None:
         """Tells the user what the update rule does under `conditions`, unless that is no news."""
-        plan = self._plan
+        plan = self.plan
         group = plan.group
         if not self._has_peers or not plan.role.is_member or group.rank != group.members[0]:
             return
@@ -273,6 +268,27 @@ class RankWorkers:
 
     # Called by the runtime
 
+    def hook_into_optimizers(
+        self,
+        before: Callable[[], None],
+        after: Callable[[int], None],
+        expects_backward: Callable[[], bool] = lambda: False,
+    ) -> OptimizerHooks:
+        """Calls `before` and `after` around each local step, until `close`. See `OptimizerHooks`.
+
+        They must call `before_step` and `after_step`.
+        """
+        averages_gradients = self.plan.algorithm.averages_gradients
+        self._hooks = OptimizerHooks(
+            self.optimizers, before, after, averages_gradients, self.write_monitor, expects_backward
+        )
+        return self._hooks
+
+    @property
+    def has_started(self) -> bool:
+        """Whether `start` has been called."""
+        return self.context.lifecycle.phase is not LifecyclePhase.READY
+
     def start(self) -> None:
         """Starts the algorithm, the run's clock and the background threads."""
         self.context.lifecycle.move("start")
@@ -283,7 +299,7 @@ class RankWorkers:
 
     def before_step(self) -> None:
         """Prepares a local step whose gradient has been computed."""
-        if devices.is_capturing(self._plan.layout.device):
+        if devices.is_capturing(self.plan.layout.device):
             raise ConfigurationError(f"{self.context.lifecycle.where}: {CAPTURED_STEP}")
         self.write_monitor.before_step()
         self.steps.gradient_done()
@@ -300,14 +316,16 @@ class RankWorkers:
 
     def close(self, reason: str | None = None) -> None:
         """Disconnects and joins the threads. The errors of other ranks quote `reason`."""
+        if self._hooks:
+            self._hooks.remove()
         for component in self.components:
             component.close()
         self.context.lifecycle.move("close")
         self.steps.close()
         self._replica.reader.close()
         # Leaving fails a pending collective, so that the communicator can exit and be joined.
-        self._plan.group.leave(reason)
-        self._plan.role.close(reason)
+        self.plan.group.leave(reason)
+        self.plan.role.close(reason)
         for component in self.components:
             component.wait_closed(THREAD_TIMEOUT_S)
 

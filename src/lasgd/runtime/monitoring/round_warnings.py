@@ -28,7 +28,7 @@ from lasgd.core.tensors.fragment_views import FragmentViews
 
 TRANSFERS_SCALE = 0.3
 """The constant in the formula of `expected_speedup`, fitted to the losses of a small transformer on
-four ranks. docs/results/users.md has the measured speedups of six other tasks."""
+four ranks."""
 
 
 def expected_speedup(ranks: float, transfers: float) -> float:
