@@ -95,6 +95,10 @@ def test_a_divisor_of_the_gradients_refers_to_all_ranks(run, machines):
     assert own == pytest.approx(plain, rel=1e-5)
 
 
+def test_the_first_machines_weights_reach_a_model_that_is_unsharded_before_its_forward_pass(run):
+    assert_replicas_equal(run("prefetched", FAST))
+
+
 def test_the_programs_own_hook_is_called_after_an_exact_all_reduce(run):
     ranks = run("own_hook")
     assert_replicas_equal(ranks)
@@ -214,7 +218,25 @@ def test_zero_falls_back_to_equal_replicas_on_unlike_data(run):
     assert_replicas_equal(ranks)
 
 
+@needs_deepspeed
+def test_weights_that_rank_0_loads_during_zero_3_reach_all_machines(run):
+    ranks = run("zero_loaded_on_rank_0", LASGD_DDP="averaging")
+    assert ranks[0].result["trained"] != ranks[2].result["trained"]
+    assert_replicas_equal(ranks)
+
+
 # Checkpoints
+
+
+def test_the_process_of_async_save_writes_the_first_machines_replica(run):
+    ranks = run("saved_by_a_process", LASGD_DDP="averaging", MASTER_ADDR="127.0.0.1")
+    assert [rank.result["is_own"] for rank in ranks] == [True, True, False, False]
+
+
+@needs_deepspeed
+def test_with_node_local_storage_each_machine_saves_and_loads_its_own_replica(run):
+    for rank in run("zero_node_local_storage", LASGD_DDP="averaging"):
+        assert rank.result["digest"] == rank.result["saved"]
 
 
 def read_checkpoint(name: str, folder: Path) -> dict:

@@ -253,6 +253,28 @@ def attached():
     lasgd.attach(model, adamw(model)[0], samples=100, batch_size=1)
 
 
+def prefetched():
+    """Only the first machine has the right weights, and gathers them before the forward pass."""
+    torch.manual_seed(MACHINE)
+    model = shard(mlp())
+    model.unshard()
+    return train(model, 3)
+
+
+def saved_by_a_process():
+    from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
+
+    model = shard(mlp())
+    train(model, 20)
+    model.reshard()
+    kind = AsyncCheckpointerType.PROCESS
+    dcp.async_save(model.state_dict(), checkpoint_id="saved", async_checkpointer_type=kind).result()
+    own = {name: each.full_tensor() for name, each in model.state_dict().items()}
+    saved = {name: torch.zeros_like(each) for name, each in own.items()}
+    dcp.load(saved, checkpoint_id="saved", no_dist=True)
+    return {"is_own": all(torch.equal(saved[name], own[name]) for name in own)}
+
+
 def fsdp_checkpoint():
     """Resumes from FOLDER if that exists. Otherwise it saves there halfway, and is then killed."""
     folder = Path(os.environ["FOLDER"].format(machine=MACHINE))
@@ -391,6 +413,27 @@ def zero_own_adam():
 def zero2():
     import_deepspeed()
     return train_zero(zero_engine(zero_config(2)))
+
+
+def zero_loaded_on_rank_0():
+    """Rank 0 alone loads other weights while the machines average."""
+    deepspeed = import_deepspeed()
+    engine = zero_engine(zero_config(3))
+    trained = train_zero(engine, 20)
+    with deepspeed.zero.GatheredParameters(list(engine.parameters()), modifier_rank=0):
+        for parameter in engine.parameters() if RANK == 0 else ():
+            parameter.data.uniform_(-0.1, 0.1)
+    return result(engine) | {"trained": trained["digest"]}
+
+
+def zero_node_local_storage():
+    import_deepspeed()
+    engine = zero_engine(zero_config(2, {"checkpoint": {"use_node_local_storage": True}}))
+    saved = train_zero(engine, 20)
+    engine.save_checkpoint(f"disk{MACHINE}", "best")
+    train_zero(engine, 25)
+    engine.load_checkpoint(f"disk{MACHINE}", "best")
+    return result(engine) | {"saved": saved["digest"]}
 
 
 def zero_unlike_data():

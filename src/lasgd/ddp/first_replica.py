@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 from lasgd.ddp.import_hooks import after_import
 
@@ -20,3 +21,17 @@ def save_first_replica() -> None:
         "torch.distributed.checkpoint.default_planner",
         lambda module: setattr(module.DefaultSavePlanner, name, always),
     )
+    after_import("torch.distributed.checkpoint._async_process_executor", _pass_planner)
+
+
+def _pass_planner(module: Any) -> None:
+    """Gives the process of `async_save` a planner, because its own would be an unchanged one."""
+    from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+
+    executor = module._ProcessBasedAsyncCheckpointExecutor
+    original = executor.execute_save
+
+    def execute_save(*args: Any, planner: Any = None, **kwargs: Any) -> Any:
+        return original(*args, planner=planner or DefaultSavePlanner(), **kwargs)
+
+    executor.execute_save = execute_save

@@ -154,6 +154,10 @@ class _ShardedModule:
         grid = self._grid
         if not self._has_run:  # the program has created or loaded its weights by now
             self._has_run = True
+            # After a call of `unshard`, the modules hold gathered copies instead of the shards.
+            for module in self._modules.modules():
+                if "_lasgd_hooks" in vars(module):
+                    module.reshard()  # pyright: ignore[reportCallIssue]
             grid.wait_first_machine(map(local_tensor, self._modules.parameters()))
         if not torch.is_grad_enabled():
             return

@@ -89,11 +89,8 @@ def _passing_on_changes(original: Callable) -> Callable:
         original(context, *exception)
         grid = current_grid()
         if grid and context.enabled and context.src_rank is not None and exception[0] is None:
-            # The runtime notices changes of the parameters that it averages, which differ anyway.
-            kinds = ("frozen",) if grid.coordinator.monitor.engine else ("frozen", "trained")
-            own = [each for each in context.params if getattr(each, "_lasgd_kind", "") in kinds]
-            if own:
-                grid.wait_first_machine(each.ds_tensor for each in own)
+            own = [each for each in context.params if each.ds_process_group is grid.row]
+            grid.wait_first_machine(each.ds_tensor for each in own)
 
     return leave
 
@@ -214,13 +211,10 @@ def _initialize_within_machine(
     settings["train_batch_size"] = plain.train_batch_size
     if arguments.get("training_data") is not None:
         engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
-    # The machines would write to the same files.
-    if dist.get_rank() != grid.ranks[0]:
+    # The machines would write to the same files, unless each has its own storage.
+    if dist.get_rank() != grid.ranks[0] and not engine.use_node_local_storage():
         engine.save_zero_checkpoint = engine.save_non_zero_checkpoint = False
-    is_trained = hasattr(optimizer, "step")
-    for each in parameters:
-        each._lasgd_kind = "trained" if is_trained and each.requires_grad else "frozen"
-    if is_trained:
+    if hasattr(optimizer, "step"):  # a reference model has no optimizer
         _ZeroHooks(engine, grid)
     return engine, optimizer, engine.training_dataloader, scheduler
 
