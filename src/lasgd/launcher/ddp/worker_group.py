@@ -110,6 +110,9 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
                 if self._heartbeat.report.state == "running":
                     self._heartbeat.wait_reported(state="finished")
                 time.sleep(POLL_INTERVAL_S)
+        # A request to stop may have come after a failure had already decided the attempt.
+        if outcome.restarts and (signum := self.supervisor.first_signal):
+            return stopped(signum, self._assignment.name)
         return outcome
 
     @property

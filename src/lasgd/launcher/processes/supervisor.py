@@ -122,7 +122,7 @@ class ProcessSupervisor:
         rules: StopRules = LIKE_CTRL_C,
     ) -> None:
         self.first_signal: int | None = None
-        """The first signal that has asked the ranks to stop."""
+        """The first signal with which this process has been asked to stop."""
         self._on_poll = on_poll
         self._tolerate_failure = tolerate_failure
         self._rules = rules
@@ -134,11 +134,11 @@ class ProcessSupervisor:
         self._is_leaving = False  # whether SIGTERM has been forwarded
         self._is_aborted = False
         self._is_entered = False
-        self._kill_s = math.inf  # when the grace period after `first_signal` ends
+        self._kill_s = math.inf  # when the grace period after a request to stop ends
 
     def __enter__(self) -> ProcessSupervisor:
         with ExitStack() as stack:
-            stack.enter_context(signal_handler(self.request_stop, STOP_SIGNALS))
+            stack.enter_context(signal_handler(self._handle_signal, STOP_SIGNALS))
             stack.callback(self._wait_stopped, SIGKILL)
             for rank, command in self._commands.items():
                 self._running[rank] = start_rank(command)
@@ -241,12 +241,15 @@ class ProcessSupervisor:
         process.signal_group(signum)
         return True
 
-    def request_stop(self, signum: int, frame: object = None) -> None:
-        """Asks the ranks to stop. It is the handler of Ctrl-C, SIGTERM and SIGHUP."""
+    def _handle_signal(self, signum: int, frame: object) -> None:
         self.first_signal = self.first_signal or signum
+        self.request_stop(signum)
+
+    def request_stop(self, signum: int) -> None:
+        """Asks the ranks to stop, as if this process had received the signal."""
         self._kill_s = min(self._kill_s, time.perf_counter() + self._rules.grace_s)
         if signum not in self._rules.as_sigterm:
-            self._interrupts(signum, frame)  # `wait_ended` acts on the count
+            self._interrupts(signum, None)  # `wait_ended` acts on the count
         elif not self._is_leaving:
             self._is_leaving = True
             self._signal_all(signal.SIGTERM)
