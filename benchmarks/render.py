@@ -10,7 +10,6 @@ import argparse
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from functools import partial
 
 from census import blocks as census_blocks
 from shared import ddp_blocks, research_blocks, rule_blocks, user_blocks
@@ -49,15 +48,14 @@ BLOCKS = {
     "ddp_trainers": ddp_blocks.trainers,
     "devices": ddp_blocks.devices,
     "sharded": ddp_blocks.sharded,
+    "sharded_checks": ddp_blocks.sharded_checks,
+    "sharded_summary": ddp_blocks.sharded_summary,
     "families": rule_blocks.families,
     "faults": user_blocks.faults,
     "host_cost": user_blocks.host_cost,
     "imagenet": ddp_blocks.imagenet,
     "imagenet_headline": ddp_blocks.imagenet_headline,
     "long_runs": research_blocks.long_runs,
-    "long_runs_summary": partial(
-        research_blocks.long_runs, methods=("lasgd", "plain_lasgd", "sync_fp16", "osgp")
-    ),
     "overhead": user_blocks.overhead,
     "paper_clusters": research_blocks.paper_clusters,
     "paper_delays": research_blocks.paper_delays,

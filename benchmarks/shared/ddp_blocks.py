@@ -35,16 +35,21 @@ def imagenet(results: Mapping[str, Result]) -> str:
 
 
 def imagenet_headline(results: Mapping[str, Result]) -> str:
-    """Describes the README's figure."""
-    top1, alone, fp16 = (bar["value"] for bar in results["imagenet"]["bars"])
-    reference = fmean(_imagenet_values(results, "reference", "top1"))
+    """Describes the README's figure with that figure's own numbers."""
+    runs = results["imagenet"]["figures"]["runs"]
+
+    def end(method: str) -> str:
+        seconds, top1 = runs[f"{method} | 1"]["curve"][-1]
+        return f"{top1:.1f} % in {seconds / 60:.1f} min"
+
+    own, reference = (fmean(_imagenet_values(results, m, "top1")) for m in ("lasgd", "reference"))
     return paragraph(
-        "timm's unedited ImageNet script trains a small ResNet on 20 classes of Tiny ImageNet, on",
-        "two emulated hosts. An all-reduce takes as long as ten steps. With `lasgd`, the run is",
-        f"**{alone:.1f} times as fast as on one machine**, which beats every DDP hook that we",
-        f"tried on this link. It is {fp16:.1f} times as fast as the fp16 hook (extrapolated).",
-        f"Over three seeds it reaches {top1:.1f} %, and DDP {reference:.1f} %",
-        "([details](docs/results/users.md#a-resnet-on-a-slow-link)).",
+        "timm's unedited ImageNet script trains a ResNet of **0.3 M parameters** on two emulated",
+        f"hosts with a link of **{runs['lasgd | 1']['mbit']:.0f} Mbit/s**. An all-reduce takes ten",
+        "steps, as it would for 100 M parameters on 1 Gbit/s with steps of 0.3 s. `lasgd` reaches",
+        f"{end('lasgd')}, one machine {end('alone')}, and DDP {end('ddp')} (extrapolated). The",
+        f"figure has our worst seed. Over three seeds, `lasgd` has {own:.1f} % and DDP",
+        f"{reference:.1f} % ([details](docs/results/users.md#a-resnet-on-a-slow-link)).",
     )
 
 
@@ -154,25 +159,62 @@ def devices(results: Mapping[str, Result]) -> str:
     return table(rows)
 
 
+SHARDED_LABELS = {
+    "fsdp": "FSDP2, a plain loop",
+    "zero2": "DeepSpeed ZeRO-2",
+    "zero3": "DeepSpeed ZeRO-3",
+    "lightning": "Lightning, FSDP2",
+    "transformers": "Trainer, `DistributedConfig`",
+    "trainer-fsdp": "Trainer, FSDP2",
+    "trainer-zero2": "Trainer, ZeRO-2",
+}
+
+
+def _bar_cell(bar: Mapping) -> str:
+    """Formats a value with its range, in bold if it misses its bar."""
+    low, high = bar["among"] or (0, 0)
+    value = f"{bar['value']:.2f}" if bar["holds"] else f"**{bar['value']:.2f}**"
+    return value if low == high else f"{value} ({low:.2f} to {high:.2f})"
+
+
 def sharded(results: Mapping[str, Result]) -> str:
     """Tabulates the efficiency and the speed of FSDP2 and DeepSpeed programs."""
     bars = {bar["what"]: bar for bar in results["ddp_sharded"]["bars"]}
-
-    def cell(bar: Mapping) -> str:
-        low, high = bar.get("among") or (0, 0)
-        value = f"{bar['value']:.2f}" if bar["holds"] else f"**{bar['value']:.2f}**"
-        return value if low == high else f"{value} ({low:.2f} to {high:.2f})"
-
-    rows = [["trainer, link", "statistical efficiency", "speed"]]
+    rows = [["trainer", "condition", "statistical efficiency", "speed"]]
     for name in (what.removesuffix(": speed") for what in bars if what.endswith(": speed")):
-        rows.append([name, cell(bars[f"{name}: efficiency"]), cell(bars[f"{name}: speed"])])
+        trainer, condition = name.split(", ")
+        cells = [_bar_cell(bars[f"{name}: {what}"]) for what in ("efficiency", "speed")]
+        rows.append([SHARDED_LABELS[trainer], condition, *cells])
+    return table(rows)
+
+
+def sharded_summary(results: Mapping[str, Result]) -> str:
+    """Tabulates the means of the sharded trainers at D = 10, for the README."""
+    bars = {bar["what"]: bar["value"] for bar in results["ddp_sharded"]["bars"]}
     runs = results["ddp_sharded"]["figures"]["runs"]
-    own_s, hybrid_s, plain_s = (
-        runs[f"trl, {name}"]["step_s"] for name in ("lasgd", "hybrid sharding", "plain")
+    rows = [["unedited trainer", "parameters", "speed", "statistical efficiency"]]
+    speed = runs["trl, plain"]["step_s"] / runs["trl, lasgd"]["step_s"]
+    rows.append(["TRL, FSDP2", "82 M", f"{speed:.2f}", f"{bars['trl: efficiency']:.2f}"])
+    for trainer in ("trainer-fsdp", "trainer-zero2", "lightning", "zero3"):
+        values = [bars[f"{trainer}, D = 10: {what}"] for what in ("speed", "efficiency")]
+        rows.append([SHARDED_LABELS[trainer], "0.1 M, padded", *(f"{each:.2f}" for each in values)])
+    return table(rows)
+
+
+def sharded_checks(results: Mapping[str, Result]) -> str:
+    """Describes the fine-tuning with TRL, and tabulates the cost of a rank and resumed runs."""
+    result = results["ddp_sharded"]
+    runs = result["figures"]["runs"]
+    bars = {bar["what"]: bar for bar in result["bars"]}
+    names = ("lasgd", "hybrid sharding", "plain")
+    own_s, hybrid_s, plain_s = (runs[f"trl, {name}"]["step_s"] for name in names)
+    text = paragraph(
+        "TRL's unedited script fine-tunes DistilGPT2 (82 M parameters) with FSDP2 for 400 steps,",
+        f"without padding and with one seed. At D = 10, a step takes {own_s:.1f} s with `lasgd`,",
+        f"and {hybrid_s:.0f} s with exact hybrid sharding. The plain program takes {plain_s:.1f} s",
+        "on an unlimited link. The statistical efficiency is",
+        f"{_bar_cell(bars['trl: efficiency'])}.",
     )
-    return (
-        f"{table(rows)}\n\nTRL's unedited script fine-tunes DistilGPT2 (82 M parameters) with FSDP2, "
-        f"without padding. At D = 10, a step takes {own_s:.1f} s with `lasgd`\nand {hybrid_s:.0f} s "
-        f"with exact hybrid sharding. The plain program takes {plain_s:.1f} s on an unlimited link. "
-        f"The statistical efficiency is {cell(bars['trl: efficiency'])}."
-    )
+    rows = [["what", "measured", "bar"]]
+    rows += [[what, _bar_cell(bar), bar["bar"]] for what, bar in bars.items() if "<=" in bar["bar"]]
+    return f"{text}\n{table(rows)}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from statistics import fmean
 
 from shared import paper_report, paper_setups
@@ -48,12 +48,11 @@ def paper_headline(results: Mapping[str, Result]) -> str:
     )
 
 
-def long_runs(results: Mapping[str, Result], methods: Sequence[str] = (*LONG_METHODS,)) -> str:
-    """Tabulates the accuracy and the speedup of `methods` in the long runs."""
+def long_runs(results: Mapping[str, Result]) -> str:
+    """Tabulates the accuracy and the speedup of each method in the long runs."""
     runs = results["long_runs"]["figures"]["runs"]
     long = PaperResults(runs, paper_setups.LONG_EPOCHS, baseline="sync_fp16")
-    labels = {method: LONG_METHODS[method] for method in methods}
-    return table(paper_report.rows(long, paper_setups.LONG_CLUSTERS, labels))
+    return table(paper_report.rows(long, paper_setups.LONG_CLUSTERS, LONG_METHODS))
 
 
 def paper_clusters(results: Mapping[str, Result]) -> str:
