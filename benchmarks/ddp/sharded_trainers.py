@@ -245,7 +245,9 @@ def main() -> int:
         measure_llama(stored, measure_references(stored), trainer, "D = 10", arguments.seeds)
     for condition in HARDER if "harder" in arguments.parts else ():
         for trainer in HARDER_TRAINERS:
-            measure_llama(stored, measure_references(stored), trainer, condition, SEEDS[:1])
+            # Four hosts end close to the bar, where one seed cannot tell.
+            seeds = arguments.seeds if condition == "four hosts" else SEEDS[:1]
+            measure_llama(stored, measure_references(stored), trainer, condition, seeds)
     if "cost" in arguments.parts:
         stored.measure({f"cost, {n} ranks": partial(measure_cost, n) for n in (1, 2, 4)})
     for kind in ("fsdp", "zero") if "resume" in arguments.parts else ():
