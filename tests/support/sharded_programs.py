@@ -381,6 +381,9 @@ def zero_variants():
         with deepspeed.zero.GatheredParameters(parameter, modifier_rank=0):
             torch.manual_seed(0)
             parameter.data.uniform_(-0.1, 0.1).mul_(1 if RANK == 0 else math.nan)
+    with deepspeed.zero.GatheredParameters(model[0].weight):  # as PiSSA reads the loaded weights
+        torch.manual_seed(0)
+        assert model[0].weight.equal(torch.empty_like(model[0].weight).uniform_(-0.1, 0.1))
     torch.manual_seed(RANK)
     model.append(nn.Linear(6, 6))  # as PEFT adds its adapters
     engine = zero_engine(zero_config(3), model, training_data=range(4 * 48))
@@ -419,7 +422,10 @@ def zero_loaded_on_rank_0():
     """Rank 0 alone loads other weights while the machines average."""
     deepspeed = import_deepspeed()
     engine = zero_engine(zero_config(3))
-    trained = train_zero(engine, 20)
+    train_zero(engine, 20)
+    with deepspeed.zero.GatheredParameters(list(engine.parameters()), modifier_rank=0):
+        pass  # as when a model is saved, which must not send it
+    trained = result(engine)
     with deepspeed.zero.GatheredParameters(list(engine.parameters()), modifier_rank=0):
         for parameter in engine.parameters() if RANK == 0 else ():
             parameter.data.uniform_(-0.1, 0.1)

@@ -86,11 +86,18 @@ def _passing_on_changes(original: Callable) -> Callable:
     """Makes a change by the `modifier_rank` of `GatheredParameters` reach the other machines."""
 
     def leave(context: Any, *exception: Any) -> None:
-        original(context, *exception)
         grid = current_grid()
-        if grid and context.enabled and context.src_rank is not None and exception[0] is None:
-            own = [each for each in context.params if each.ds_process_group is grid.row]
-            grid.wait_first_machine(each.ds_tensor for each in own)
+        if not (grid and context.enabled and context.src_rank is not None and exception[0] is None):
+            return original(context, *exception)
+        shards = [each.ds_tensor for each in context.params if each.ds_process_group is grid.row]
+        earlier = [each.clone() for each in shards]
+        original(context, *exception)
+        # DeepSpeed also passes a `modifier_rank` to save a model, and averaged replicas differ.
+        is_due = not grid.coordinator.monitor.engine or not all(map(torch.equal, shards, earlier))
+        decision = torch.tensor(float(is_due), device=grid.device)
+        dist.broadcast(decision, grid.ranks[0], grid.column)
+        if decision:
+            grid.wait_first_machine(shards)
 
     return leave
 

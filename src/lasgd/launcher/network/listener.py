@@ -10,7 +10,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -60,7 +60,7 @@ class Listener:
     The modification time of the file is that of its last use.
     """
 
-    operations = ()
+    operations: Collection[str] = ()
     """It is a `StoreService` only to be called for as long as the server runs."""
 
     def __init__(self, options: LighthouseOptions, file: Path, command: str, renews: bool = False):
