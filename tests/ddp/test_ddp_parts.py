@@ -8,6 +8,7 @@ import subprocess
 import sys
 from datetime import timedelta
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ import lasgd
 from lasgd.communication.backend.initialization import GroupFactory
 from lasgd.core.status.health import PersistenceTest
 from lasgd.ddp import modes
+from lasgd.ddp.coordinator import Coordinator
 from lasgd.ddp.handshake import AllReduceCost
 from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
@@ -32,6 +34,18 @@ from lasgd.ddp.unlike_data import GradientComparison
 def test_a_missing_process_group_is_explained():
     with pytest.raises(lasgd.ConfigurationError, match="init_process_group first"):
         lasgd.DistributedDataParallel(torch.nn.Linear(1, 1))
+
+
+@pytest.mark.parametrize(("measured", "expected"), [(1e5, 1e6), (1e7, 1e7)])
+def test_a_link_that_has_proved_faster_never_counts_as_slower(measured, expected):
+    coordinator = mock.Mock()
+    coordinator.cluster.cost = AllReduceCost(0.0, 1e6)
+    coordinator._choice.wait_s = coordinator.monitor.totals.step_s = 1.0
+    reduction = mock.Mock(gradient_bytes=10**6)
+    reduction.handshake.wait_cost.return_value = AllReduceCost(0.0, measured)
+    Coordinator._wait_link_measured(coordinator, reduction)
+    assert coordinator.cluster.cost.bytes_per_s == expected
+    assert coordinator._choice.wait_s == pytest.approx(1e6 / expected)
 
 
 def test_a_misspelled_mode_is_refused(monkeypatch):

@@ -242,7 +242,9 @@ class Coordinator:
     def _wait_link_measured(self, reduction: Reduction) -> None:
         assert self._engine is not None
         before_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
-        self.cluster.cost = reduction.handshake.wait_cost()
+        # The rounds compete with this measurement, so a lower result says nothing about the link.
+        measured = reduction.handshake.wait_cost()
+        self.cluster.cost = max(self.cluster.cost, measured, key=lambda cost: cost.bytes_per_s)
         self._engine.link_share.update()
         self._choice.wait_s *= self.cluster.cost.duration_s(reduction.gradient_bytes) / before_s
         is_useless = self._choice.wait_s < MIN_SHARE / 2 * self.monitor.totals.step_s
