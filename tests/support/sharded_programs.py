@@ -288,6 +288,7 @@ def fsdp_checkpoint():
             model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
         )
     dist.barrier()
+    skip_batches(schedule.last_epoch)
     for step in range(schedule.last_epoch, STEPS):
         loss_of(model).backward()
         optimizer.step()
@@ -299,6 +300,12 @@ def fsdp_checkpoint():
             moments = {name: own["exp_avg"] for name, own in state["optimizer"]["state"].items()}
             wait_killed({"model": state["model"], "moments": moments})
     return result(model)
+
+
+def skip_batches(count):
+    """Continues the data where the checkpoint was saved, instead of repeating it."""
+    for _ in range(count):
+        batch()
 
 
 def wait_killed(state):
@@ -471,6 +478,7 @@ def zero_checkpoint():
     if folder.exists():
         engine.load_checkpoint(folder, "half")
         assert engine.global_steps == STEPS // 2
+        skip_batches(engine.global_steps)
     elif "IS_UNINTERRUPTED" not in os.environ:
         train_zero(engine, STEPS // 2)
         engine.save_checkpoint(str(folder), "half")
