@@ -724,10 +724,10 @@ def with_waits_for_the_link(timer, kind, end_iteration=IterationTimer.end_iterat
     ]
 
 
-def main(program):
+def main(program, end_iteration=with_waits_for_the_link):
     if os.environ.get("LINK_BYTES_PER_S", "real") != "real":
         Handshake.wait_cost = lambda handshake: link_cost()
-        IterationTimer.end_iteration = with_waits_for_the_link
+        IterationTimer.end_iteration = end_iteration
     dist.init_process_group(
         "gloo", os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
     )
