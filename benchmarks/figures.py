@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shared import paper_report, paper_setups
+from shared import paper_report
 from shared.ddp_blocks import IMAGENET_LABELS
 from shared.drawing import BLUE, GREEN, GREY, IMAGES, ORANGE, PURPLE, pyplot, save
-from shared.paper_report import STYLES, PaperResults
+from shared.paper_report import PaperResults
+from shared.paper_setups import CLUSTERS, SIMULATED_METHODS
 from shared.reporting import read_results
 
 Measurements = Mapping[str, Any]
@@ -51,43 +52,12 @@ def draw_imagenet(curves: Mapping[str, Any], path: Path) -> None:
     save(figure, path, curves)
 
 
-# The paper's algorithm and our additions
+# The paper's comparison
 
 
 def paper_claim_data(measurements: Measurements) -> dict[str, Any]:
     """Returns the curves of the paper's experiment."""
-    return paper_report.figure_data(PaperResults(measurements["runs"]), paper_setups.CLUSTERS)
-
-
-def additions_data(measurements: Measurements) -> dict[str, dict[str, tuple[float, float]]]:
-    """Returns the seconds and the accuracy with the first seed, by link and method."""
-    results = PaperResults(measurements["runs"], seeds=paper_setups.SEEDS[:1])
-    data = {}
-    for cluster in (paper_setups.HEADLINE, paper_setups.SLOW_LINK):
-        title = f"{cluster}: an all-reduce takes {cluster.delay:.2g} steps"
-        methods = [*paper_setups.ADDITIONS, "sync_sgd"]
-        data[title] = {method: results.curve(method, cluster)[-1] for method in methods}
-    return data
-
-
-def draw_additions(data: Mapping[str, Any], path: Path) -> None:
-    """Plots the accuracy after each addition, with one panel per link."""
-    figure = pyplot().figure(figsize=(10.4, 3.3), layout="constrained")
-    panels = figure.subplots(1, len(data), sharex=True, sharey=True)
-    for axes, (title, runs) in zip(panels, data.items(), strict=True):
-        accuracies = [runs[method][1] for method in paper_setups.ADDITIONS]
-        axes.plot(accuracies, list(paper_setups.ADDITIONS.values()), **STYLES["plain_lasgd"])
-        for row, top1 in enumerate(accuracies):
-            position = {"xytext": (-9, -8), "textcoords": "offset points", "ha": "right"}
-            axes.annotate(f"{top1:.1f}", (top1, row), color=ORANGE, **position)
-        synchronous_s, synchronous_top1 = runs["sync_sgd"]
-        own_s, _ = runs["lasgd"]
-        label = f"synchronous SGD, which\ntakes {synchronous_s / own_s:.1f} times as long"
-        axes.axvline(synchronous_top1, color=BLUE, linestyle="--", linewidth=1.2, label=label)
-        axes.set(title=title, xlabel="final top-1 accuracy, %", xmargin=0.17, ymargin=0.12)
-        axes.legend(loc="lower left", frameon=False, labelcolor="linecolor", fontsize=9)
-    panels[0].invert_yaxis()
-    save(figure, path, data)
+    return paper_report.figure_data(PaperResults(measurements["runs"]), CLUSTERS, SIMULATED_METHODS)
 
 
 # The command
@@ -102,7 +72,6 @@ class Figure(NamedTuple):
 
 
 FIGURES = {
-    "additions": Figure("paper_claim", additions_data, draw_additions),
     "imagenet": Figure("imagenet", imagenet_data, draw_imagenet),
     "paper_claim": Figure("paper_claim", paper_claim_data, paper_report.draw),
 }

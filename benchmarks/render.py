@@ -55,14 +55,10 @@ BLOCKS = {
     "host_cost": user_blocks.host_cost,
     "imagenet": ddp_blocks.imagenet,
     "imagenet_headline": ddp_blocks.imagenet_headline,
-    "long_runs": research_blocks.long_runs,
     "overhead": user_blocks.overhead,
     "paper_clusters": research_blocks.paper_clusters,
-    "paper_delays": research_blocks.paper_delays,
-    "paper_headline": research_blocks.paper_headline,
     "run_cards": run_cards,
     "selftest_output": ddp_blocks.selftest_output,
-    "single_machine": research_blocks.single_machine,
     "update_rule": rule_blocks.update_rule,
 }
 """The functions that write the blocks, by the names in the pages' markers."""

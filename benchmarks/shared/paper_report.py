@@ -15,10 +15,11 @@ from typing import Any
 from shared import markdown
 from shared.drawing import BLUE, GREEN, GREY, ORANGE, PURPLE, pyplot, save
 from shared.interpolation import Estimate, time_to_reach
-from shared.paper_setups import EPOCHS, LENGTHS, METHODS, SEEDS, Cluster, Setup
+from shared.paper_setups import EPOCHS, LENGTHS, METHODS, SEEDS, SIMULATED_METHODS, Cluster, Setup
 from shared.stored_runs import Runs
 
 STYLES: dict[str, dict[str, Any]] = {
+    "lasgd": {"color": ORANGE, "marker": "*", "markersize": 12},
     "plain_lasgd": {"color": ORANGE, "marker": "o", "markersize": 8},
     "sync_sgd": {"color": BLUE, "marker": "o"},
     "sgp": {"color": GREEN, "marker": "s", "markersize": 6},
@@ -35,7 +36,6 @@ class PaperResults:
     runs: Runs
     epochs: float = EPOCHS
     seeds: Sequence[int] = SEEDS
-    baseline: str = "sync_sgd"
 
     def values(self, key: str, method: str, cluster: Cluster, length: float = 1) -> list[float]:
         """Returns a field, such as `top1` or `seconds`, for each seed that has been run."""
@@ -53,12 +53,10 @@ class PaperResults:
                 points.append((round(fmean(seconds), 3), round(fmean(top1), 3)))
         return points
 
-    def speedup(
-        self, method: str, cluster: Cluster, baseline: tuple[str, Cluster] | None = None
-    ) -> Estimate:
-        """Returns the speedup over a `baseline`, by default synchronous SGD on the same cluster."""
+    def speedup(self, method: str, cluster: Cluster) -> Estimate:
+        """Returns the speedup over synchronous SGD on the same cluster."""
         seconds, top1 = self.curve(method, cluster)[-1]
-        curve = self.curve(*(baseline or (self.baseline, cluster)))
+        curve = self.curve("sync_sgd", cluster)
         errors = [(duration_s, 100 - accuracy) for duration_s, accuracy in curve]
         return time_to_reach(100 - top1, errors).divided_by(seconds)
 
@@ -82,15 +80,17 @@ def cell(results: PaperResults, method: str, cluster: Cluster) -> str:
     text = f"{fmean(accuracies):.1f} %"
     if len(accuracies) > 1:
         text += f" ({markdown.value_range(accuracies)})"
-    if method == results.baseline or not results.curve(results.baseline, cluster):
+    if method == "sync_sgd" or not results.curve("sync_sgd", cluster):
         return text
     return f"{text}, **{results.speedup(method, cluster)}**"
 
 
-def figure_data(results: PaperResults, clusters: Sequence[Cluster]) -> dict[str, Any]:
+def figure_data(
+    results: PaperResults, clusters: Sequence[Cluster], methods: Mapping[str, str] = METHODS
+) -> dict[str, Any]:
     """Returns the curves by cluster and method."""
     return {
-        str(cluster): {method: results.curve(method, cluster) for method in METHODS}
+        str(cluster): {method: results.curve(method, cluster) for method in methods}
         for cluster in clusters
     }
 
@@ -111,7 +111,8 @@ def draw(data: Mapping[str, Any], path: Path) -> None:
             durations = [seconds / synchronous_s for seconds, _ in curve]
             accuracies = [top1 for _, top1 in curve]
             line = "-" if len(curve) > 1 else ""
-            axes.plot(durations, accuracies, ls=line, label=METHODS[method], **STYLES[method])
+            label = SIMULATED_METHODS[method].strip("`")
+            axes.plot(durations, accuracies, ls=line, label=label, **STYLES[method])
         axes.set_xscale("log", base=2)
         axes.xaxis.set_major_formatter("{x:g}")
         axes.set(title=title, xmargin=0.1, ymargin=0.08)
@@ -119,7 +120,7 @@ def draw(data: Mapping[str, Any], path: Path) -> None:
     figure.supxlabel("duration, relative to the full run of synchronous SGD", size=10)
     figure.supylabel("final top-1 accuracy, %", size=10)
     legend = panels[0, 0].get_legend_handles_labels()
-    figure.legend(*legend, loc="outside upper center", ncols=len(METHODS), frameon=False)
+    figure.legend(*legend, loc="outside upper center", ncols=len(STYLES), frameon=False)
     save(figure, path, data)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from lasgd.communication.transport.cost import ring_bytes_sent
 
@@ -16,12 +16,12 @@ JITTER = 0.1
 SLOWDOWN = 2
 """How many times as long the straggler takes for a step."""
 
-EPOCHS = 4.0
+EPOCHS = 18.0
 LENGTHS = (0.25, 0.5, 0.75, 1)
 """A baseline runs for these fractions of the epochs, to show how soon it has a lower accuracy."""
 SEEDS = (0, 1, 2)
-BATCH_SIZES = {1: 32, 8: 32, 32: 12}
-"""The batch size of each rank, by the number of ranks."""
+JOINT_BATCH = 256
+"""The sum of the ranks' batch sizes."""
 
 METHODS = {
     "plain_lasgd": "plain LASGD",
@@ -32,28 +32,7 @@ METHODS = {
     "parameter_server": "parameter server",
 }
 """The algorithms that the paper compares, with their labels."""
-LONG_METHODS = {
-    "lasgd": "`lasgd`",
-    "plain_lasgd": "plain LASGD",
-    "sync_fp16": "synchronous SGD, fp16",
-    "osgp": "OSGP",
-    "osgp_momentum": "OSGP, outer momentum",
-}
-LONG_EPOCHS = 18.0
-"""The methods and the epochs of accuracy/long_runs.py."""
-GOSSIP = ("sgp", "osgp", "ad_psgd")
-ADDITIONS = {
-    "plain_lasgd": "plain LASGD",
-    "fragments": "+ fragments",
-    "outer_momentum": "+ outer momentum",
-    "lasgd": "+ compression",
-}
-"""Each of these methods has the additions of those before it."""
-SINGLE_MACHINE = {
-    "sync_sgd": "SGD",
-    "outer_momentum": "SGD with outer momentum",
-}
-"""The methods that also run on one rank."""
+SIMULATED_METHODS = {"lasgd": "`lasgd`", **METHODS}
 
 
 @dataclass(frozen=True)
@@ -72,24 +51,16 @@ class Cluster:
         return sent_bits / (1e9 * self.gbit) / STEP_S
 
     def __str__(self) -> str:
-        if self.ranks == 1:
-            return "one machine"
         text = f"{self.ranks} ranks, {self.gbit:g} Gbit/s"
         return f"{text}, straggler" if self.has_straggler else text
 
 
 HEADLINE = Cluster(8, 10)
-ONE_MACHINE = Cluster(1, 100)
-SLOW_LINK = Cluster(8, 1)
-MANY_RANKS = Cluster(32, 10)
 CLUSTERS = [
-    Cluster(ranks, gbit, has_straggler)
+    Cluster(ranks, HEADLINE.gbit, has_straggler)
     for ranks in (8, 32)
     for has_straggler in (False, True)
-    for gbit in (100, 10)
 ]
-LONG_CLUSTERS = [cluster for cluster in CLUSTERS if cluster.gbit == HEADLINE.gbit]
-BY_DELAY = [replace(HEADLINE, gbit=gbit) for gbit in (100, 10, 3, 1)]
 
 
 @dataclass(frozen=True)

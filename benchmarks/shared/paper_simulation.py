@@ -8,19 +8,12 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import nn
 
 from lasgd.algorithms import registry
-from lasgd.algorithms.lasgd import AlgorithmSettings
-from lasgd.algorithms.registry import Algorithm
-from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.codecs import WIRE_FORMATS
-from lasgd.core.collectives.requests import Requests
-from lasgd.core.model.replica import Replica
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
@@ -28,23 +21,12 @@ from lasgd.emulation.cluster.spec import FLOW_WEIGHT_SIGMA
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.runtime.engine.rounds import MAX_INTERPRETER_S
-from shared.fast_cifar import FastCifar, lr_factor, make_optimizer
 from shared.paper_setups import JITTER, RESNET50_BYTES, SLOWDOWN, STEP_S, Setup
-from shared.patch_network import PatchCifar
+from shared.patch_network import PatchCifar, lr_factor, make_optimizer
 from shared.push_sum_network import without_push_sum_contention
 from shared.virtual_training import TrainingLoop, train_timed
 
 LATENCY_S = 25e-6
-
-_VARIANTS = {
-    "fragments": (False, "fp32"),
-    "outer_momentum": (True, "fp32"),
-    "lasgd": (True, "auto"),
-}
-"""For the variants of `lasgd`, whether they adapt the steps, and their wire format."""
-_ALGORITHMS = {"sync_fp16": "sync_sgd", "osgp_momentum": "osgp"}
-
-Task = FastCifar | PatchCifar
 
 
 class HalfPrecisionLoop(TrainingLoop):
@@ -65,29 +47,24 @@ class HalfPrecisionLoop(TrainingLoop):
             parameter.grad.copy_(parameter.grad.half().div_(divisor)).mul_(divisor)
 
 
-def train(setup: Setup, task: Task, lr: float, outer_momentum: float = 0.0) -> dict[str, float]:
-    """Returns the final accuracies in percent, which are 0 after divergence, and the duration.
-
-    `outer_momentum` is for gossip, whose local momentum is lowered to keep the total.
-    """
+def train(setup: Setup, task: PatchCifar, lr: float) -> dict[str, float]:
+    """Returns the final accuracies in percent, which are 0 after divergence, and the duration."""
     torch.set_num_threads(1)
     loops = []
     for _ in range(setup.cluster.ranks):
         model = copy.deepcopy(task.initial_model)
         optimizer = make_optimizer(model, lr)
-        group = optimizer.param_groups[0]
-        group["momentum"] = round(1 - (1 - group["momentum"]) / (1 - outer_momentum), 9)
-        if setup.method == "sync_fp16":
+        if setup.method == "sync_sgd":
             loops.append(HalfPrecisionLoop(model, [optimizer], task.next_loss, lr_factor))
             loops[-1].ranks = setup.cluster.ranks
         else:
             loops.append(TrainingLoop(model, [optimizer], task.next_loss, lr_factor))
-    mean, seconds = _simulate(setup, task, loops, outer_momentum)
+    mean, seconds = _simulate(setup, task, loops)
     accuracies = {"top1": 0.0, "held_out": 0.0} if mean is None else task.accuracies(mean)
     return {**accuracies, "seconds": seconds, "lr": lr}
 
 
-def duration_s(setup: Setup, task: Task) -> float:
+def duration_s(setup: Setup, task: PatchCifar) -> float:
     """Returns the `seconds` of `train` for a synchronous method, without any real gradients."""
     torch.set_num_threads(1)
     placeholder = nn.Linear(FlatLayout(task.initial_model).size, 1, bias=False)
@@ -98,16 +75,6 @@ def duration_s(setup: Setup, task: Task) -> float:
         loops.append(TrainingLoop(model, [optimizer], lambda model: model.weight.sum()))
     _, seconds = _simulate(setup, task, loops)
     return seconds
-
-
-def _with_outer_momentum(gossip: Algorithm, momentum: float) -> Algorithm:
-    """Returns `gossip` with LASGD's outer momentum, on the mean of a rank and its neighbors."""
-
-    def exchange(replica: Replica, run_state: SharedRunState) -> Requests:
-        replica.correct = partial(replica.correct, momentum=momentum)
-        return gossip.exchange(replica, run_state)
-
-    return replace(gossip, exchange=exchange, settings=AlgorithmSettings(momentum))
 
 
 def _cpu_cost(scale: float) -> CpuCost:
@@ -123,26 +90,20 @@ def _cpu_cost(scale: float) -> CpuCost:
 
 
 def _simulate(
-    setup: Setup, task: Task, loops: Sequence[TrainingLoop], gossip_momentum: float = 0.0
+    setup: Setup, task: PatchCifar, loops: Sequence[TrainingLoop]
 ) -> tuple[nn.Module | None, float]:
     cluster = setup.cluster
-    adapts_steps, wire = _VARIANTS.get(setup.method, (False, "fp32"))
-    name = "lasgd" if setup.method in _VARIANTS else _ALGORITHMS.get(setup.method, setup.method)
-    # By default, a single rank gets no outer momentum.
-    settings = {"outer_momentum": 0.8} if adapts_steps and cluster.ranks == 1 else {}
-    algorithm = registry.find(name, settings)
-    if gossip_momentum:
-        algorithm = _with_outer_momentum(algorithm, gossip_momentum)
+    is_default = setup.method == "lasgd"
     stragglers = {cluster.ranks - 1: SLOWDOWN} if cluster.has_straggler else {}
 
     vector = ModelSize(FlatLayout(task.initial_model).size)
     scale = vector.nbytes / RESNET50_BYTES
     bytes_per_s = scale * 1e9 * cluster.gbit / 8
-    if setup.method == "sync_fp16":  # the simulator counts four bytes for each value
+    if setup.method == "sync_sgd":  # the simulator counts four bytes for each value
         bytes_per_s *= 2
     buckets = DDPOverlapModel()
     simulation = SimulationConfig(
-        algorithm,
+        registry.find(setup.method),
         cluster.ranks,
         StepTimes(STEP_S, stragglers, JITTER, seed=setup.seed),
         NetworkModel(
@@ -152,10 +113,10 @@ def _simulate(
         samples=round(setup.epochs * task.samples_per_epoch),
         batch_size=task.batch_size,
         fragments=registry.DEFAULT_FRAGMENTS,
-        wire=wire,
-        adapts_steps=adapts_steps,
+        wire="auto" if is_default else "fp32",
+        adapts_steps=is_default,
         buckets=DDPOverlapModel(scale * buckets.first_bytes, scale * buckets.other_bytes),
         cpu_cost=_cpu_cost(scale),
     )
-    with without_push_sum_contention(name):
+    with without_push_sum_contention(setup.method):
         return train_timed(simulation, loops)

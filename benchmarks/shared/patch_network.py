@@ -2,7 +2,8 @@
 
 A fixed stem whitens patches of 3 x 3 pixels and pools them to 8 x 8 positions. Its output is
 computed once, for eight shifted and mirrored versions of each image. The trained network has three
-convolutions that each merge 2 x 2 positions, and a linear head.
+convolutions that each merge 2 x 2 positions, and a linear head. The whitening and the mirrored
+evaluation follow K. Jordan, "94% on CIFAR-10 in 3.29 Seconds on a Single GPU", arXiv 2404.00498.
 """
 
 from __future__ import annotations
@@ -16,7 +17,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from shared.fast_cifar import LABEL_SMOOTHING, whitening_filters
 from shared.small_images import load_images, normalize
 
 HELD_OUT = 5000
@@ -24,6 +24,17 @@ HELD_OUT = 5000
 SHIFTS = ((1, 1), (0, 3), (3, 0), (3, 3))
 """The corners at which an image is cropped, after padding it with two pixels."""
 WIDTHS = (32, 48, 64, 96)
+PATCH_SIZE = 3
+LABEL_SMOOTHING = 0.2
+WARMUP = 0.1
+
+
+def _whitening_filters(images: Tensor) -> Tensor:
+    """Returns the largest principal components of patches, with both signs and unit variance."""
+    patches = functional.unfold(images, PATCH_SIZE).transpose(1, 2).flatten(0, 1)
+    variances, components = torch.linalg.eigh(patches.T @ patches / len(patches))
+    filters = (components / variances.sqrt()).T[-WIDTHS[0] // 2 :]
+    return torch.cat([filters, -filters]).unflatten(1, (3, PATCH_SIZE, PATCH_SIZE))
 
 
 def _stem(images: Tensor, filters: Tensor) -> Tensor:
@@ -43,7 +54,7 @@ def cache_features(images: Path) -> None:
     """Adds the stem's output, which has 2 GB, to a folder of `small_images.cache_images`."""
     pixels, _ = load_images("train", images)
     sample = normalize(pixels[::50])
-    filters = whitening_filters(sample)
+    filters = _whitening_filters(sample)
     std, mean = torch.std_mean(_stem(sample, filters).view(-1, WIDTHS[0]), 0)
     for split in ("train", "val"):
         pixels, _ = load_images(split, images)
@@ -70,8 +81,23 @@ class PatchNetwork(nn.Module):
         return self.head(features)
 
 
+def make_optimizer(model: nn.Module, lr: float) -> torch.optim.Optimizer:
+    """Returns the optimizer of every method, with the peak learning rate `lr`."""
+    return torch.optim.SGD(model.parameters(), lr, momentum=0.9, weight_decay=1e-3, fused=True)
+
+
+def lr_factor(progress: float) -> float:
+    """Returns the factor of a linear warm-up and a linear decay, at a `progress` from 0 to 1."""
+    # The progress is 0 until the first round has ended, and the ranks should not be idle meanwhile.
+    return min(max(0.01, progress / WARMUP), (1 - progress) / (1 - WARMUP))
+
+
 class PatchCifar:
-    """The initial model and the data of one run, like `fast_cifar.FastCifar`."""
+    """The initial model and the data of one run.
+
+    Whichever rank asks gets the next batch. Every method thus sees each image once per epoch, even
+    if its ranks differ in speed.
+    """
 
     def __init__(self, images: Path, batch_size: int, seed: int):
         """`images` is a folder of `cache_features`."""
