@@ -36,7 +36,6 @@ class Trainer:
     rates: tuple[float, ...]
     """The learning rates among which DDP's is chosen."""
     trained_bytes: int
-    higher_is_better = False
 
     def __init__(self, work: Path):
         self.work = work
@@ -54,11 +53,12 @@ class Trainer:
     def prepare(self) -> None:
         """Downloads the model, and writes the data into the new folder `assets`."""
 
-    def command(self, lr: float, seed: int, ranks: int) -> list[object]:
+    def command(self, lr: float, seed: int, ranks: int, is_half: bool) -> list[object]:
+        """Returns the script and its arguments. With `is_half`, it takes half as many steps."""
         raise NotImplementedError
 
-    def result(self, folder: Path) -> float:
-        """Returns the held-out metric of the run whose rank 0 has worked in `folder`."""
+    def loss(self, folder: Path) -> float:
+        """Returns the held-out loss of the run whose rank 0 has worked in `folder`."""
         raise NotImplementedError
 
 
@@ -67,24 +67,29 @@ class Timm(Trainer):
 
     rates = (0.01, 0.03, 0.1)
     trained_bytes = 4 * 11_186_772
-    higher_is_better = True
 
     def prepare(self):
         _download("timm/resnet18.a1_in1k")
+        images = self.work / "tiny-imagenet-20"
+        shutil.copytree(images, self.assets / "half")
+        for path in sorted(self.assets.glob("half/train/*/*"))[::2]:
+            path.unlink()
 
-    def command(self, lr, seed, ranks):
+    def command(self, lr, seed, ranks, is_half):
         options = (
             f"--model resnet18.a1_in1k --pretrained --num-classes 20 --img-size 64 --lr {lr} "
             f"--batch-size {64 // ranks} --epochs 1 --warmup-epochs 0 --sched-on-updates "
             f"--workers 1 --device cpu --seed {seed} --output . --experiment output"
         )
         script = self.work / "pytorch-image-models" / "train.py"
-        return [script, "--data-dir", self.work / "tiny-imagenet-20", *options.split()]
+        # The run has one epoch, so half of the images give half of the steps.
+        images = self.assets / "half" if is_half else self.work / "tiny-imagenet-20"
+        return [script, "--data-dir", images, *options.split()]
 
-    def result(self, folder):
+    def loss(self, folder):
         with (folder / "output" / "summary.csv").open() as file:
             *_, last_epoch = csv.DictReader(file)
-        return float(last_epoch["eval_top1"])
+        return float(last_epoch["eval_loss"])
 
 
 class Trl(Trainer):
@@ -102,16 +107,17 @@ class Trl(Trainer):
         (self.assets / "data" / "test.json").write_text(json.dumps(rows[:128]))
         (self.assets / "data" / "train.json").write_text(json.dumps(rows[128:]))
 
-    def command(self, lr, seed, ranks):
+    def command(self, lr, seed, ranks, is_half):
+        steps = 50 if is_half else 100
         options = (
             f"--model_name_or_path EleutherAI/pythia-14m --dtype float32 --learning_rate {lr} "
             f"--per_device_train_batch_size 1 --gradient_accumulation_steps {4 // ranks} "
-            "--max_steps 100 --eval_strategy steps --eval_steps 100 --use_cpu --bf16 False "
-            f"--report_to none --seed {seed} --output_dir output"
+            f"--max_steps {steps} --eval_strategy steps --eval_steps {steps} --use_cpu "
+            f"--bf16 False --report_to none --seed {seed} --output_dir output"
         )
         return ["-m", "trl.scripts.sft", "--dataset_name", self.assets / "data", *options.split()]
 
-    def result(self, folder):
+    def loss(self, folder):
         state = json.loads(next(folder.glob("output/*/trainer_state.json")).read_text())
         return state["log_history"][-1]["eval_loss"]
 
@@ -122,9 +128,9 @@ class TrlLora(Trl):
     rates = (0.0003, 0.0006, 0.0012)
     trained_bytes = 4 * 196_608
 
-    def command(self, lr, seed, ranks):
+    def command(self, lr, seed, ranks, is_half):
         options = ["--use_peft", "--lora_target_modules", "all-linear"]
-        return super().command(lr, seed, ranks) + options
+        return super().command(lr, seed, ranks, is_half) + options
 
 
 class Lightning(Trainer):
@@ -133,11 +139,11 @@ class Lightning(Trainer):
     rates = (0.005, 0.01, 0.02)
     trained_bytes = 4 * 427_111
 
-    def command(self, lr, seed, ranks):
-        script = PROGRAMS / "lightning_lm.py"
-        return [script, "--lr", lr, "--seed", seed, "--batch-size", 96 // ranks]
+    def command(self, lr, seed, ranks, is_half):
+        options = ["--lr", lr, "--seed", seed, "--batch-size", 96 // ranks]
+        return [PROGRAMS / "lightning_lm.py", *options, "--steps", 200 if is_half else 400]
 
-    def result(self, folder):
+    def loss(self, folder):
         return float(re.findall(r"FINAL (.*)", (folder / "log").read_text())[0])
 
 
@@ -153,9 +159,10 @@ class Diffusers(Trainer):
         for index, path in enumerate(sorted(self.work.glob("cifar10/train/*/*"))[::10]):
             shutil.copyfile(path, self.assets / "train" / f"{index}.jpg")
 
-    def command(self, lr, seed, ranks):
+    def command(self, lr, seed, ranks, is_half):
+        epochs = 1 if is_half else 2
         options = (
-            f"--resolution 16 --train_batch_size {32 // ranks} --num_epochs 2 --use_ema "
+            f"--resolution 16 --train_batch_size {32 // ranks} --num_epochs {epochs} --use_ema "
             f"--learning_rate {lr} --lr_warmup_steps {20 * ranks} --random_flip "
             "--eval_batch_size 1 --ddpm_num_inference_steps 2 --output_dir output"
         )
@@ -164,7 +171,7 @@ class Diffusers(Trainer):
         paths += ["--model_config_name_or_path", self.assets / "model"]
         return [examples / "train_unconditional.py", *paths, *options.split()]
 
-    def result(self, folder):
+    def loss(self, folder):
         return float(self._run_helper("evaluate", folder / "output", self.work / "cifar10" / "val"))
 
     def _run_helper(self, *arguments):

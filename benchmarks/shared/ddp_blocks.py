@@ -7,6 +7,8 @@ from collections import defaultdict
 from collections.abc import Mapping
 from statistics import fmean
 
+from ddp.public_trainers import TRAINERS
+from ddp.trainers import compare
 from shared.markdown import paragraph, table, value_range
 from shared.reporting import Result, format_value
 
@@ -53,51 +55,35 @@ def imagenet_headline(results: Mapping[str, Result]) -> str:
     )
 
 
+TRAINER_LABELS = {
+    "timm": "timm",
+    "trl": "TRL",
+    "trl-lora": "TRL, LoRA",
+    "lightning": "Lightning",
+    "diffusers": "diffusers",
+}
+
+
+def _method_label(run: Mapping) -> str:
+    if run["part"] == "alone":
+        return "one machine"
+    if run["part"] == "hooks":
+        return f"{run['method']}, lr {run['lr']:g}"
+    return {"lasgd": "**lasgd**", "run": "**lasgd run**"}[run["method"]]
+
+
 def trainers(results: Mapping[str, Result]) -> str:
-    """Tabulates the mean over the seeds of each kind of run."""
+    """Tabulates the efficiency and the speed of each method with each DDP trainer."""
+    stored = results["ddp_trainers"]["figures"]["runs"]
     groups = defaultdict(list)
-    for run in results["ddp_trainers"]["figures"]["runs"].values():
-        if run["part"] != "tuning":
-            name = run["trainer"] + (", padded" if run["part"] == "layouts" else "")
-            if run["part"] == "launcher":
-                name += ", compared by launcher"
-            method = run["method"] + (f", lr {run['lr']:g}" if run["part"] == "hooks" else "")
-            groups[name, run["delay"], method, run["layout"]].append(run)
-    rows = [["trainer", "hosts x ranks", "method", "D", "result", "training", "whole command"]]
-    for (name, delay, method, layout), runs in sorted(groups.items()):
-        values = [run["result"] for run in runs]
-        result = f"{fmean(values):#.4g}"
-        if len(runs) > 1:
-            result += f" ({min(values):#.4g} to {max(values):#.4g})"
-        label = {"ddp": "alone" if layout == "1x1" else "DDP", "lasgd": "**lasgd**"}
-        label["run"] = "**lasgd run**"
-        times = [f"{fmean(run[key] for run in runs):.0f} s" for key in ("training_s", "command_s")]
-        rows.append([name, layout, label.get(method, method), str(delay or "-"), result, *times])
-    return table(rows)
-
-
-def speeds(results: Mapping[str, Result]) -> str:
-    """Tabulates the speed of each run that has followed a reference with the same seed."""
-    runs = results["ddp_trainers"]["figures"]["runs"].values()
-    links = sorted((run for run in runs if run["part"] == "links"), key=lambda run: run["seed"])
-    references = {(run["trainer"], run["seed"]): run for run in links if run["method"] == "ddp"}
-    cells = defaultdict(lambda: defaultdict(list))
-    for run in links:
-        if run["delay"] and (reference := references.get((run["trainer"], run["seed"]))):
-            speed = reference["training_s"] / run["training_s"]
-            cells[run["trainer"]][run["delay"]].append(f"{100 * speed:.0f} %")
-    rows = [[name, ", ".join(row[10]), ", ".join(row[100])] for name, row in sorted(cells.items())]
-    return table([["trainer", "D = 10", "D = 100"], *rows])
-
-
-def launcher_speeds(results: Mapping[str, Result]) -> str:
-    """Tabulates the speed of `lasgd run` relative to torchrun."""
-    rows = [["trainer, hosts x ranks", "median speed relative to torchrun", "range"]]
-    for bar in results["ddp_trainers"]["bars"]:
-        name, _, what = bar["what"].partition(": ")
-        if what == "speed relative to torchrun":
-            extremes = value_range([100 * speed for speed in bar["among"]], 0)
-            rows.append([name, f"{100 * bar['value']:.0f} %", f"{extremes} %"])
+    for run in stored.values():
+        if run["delay"] or run["part"] == "alone":
+            groups[TRAINER_LABELS[run["trainer"]], run["delay"], _method_label(run)].append(run)
+    rows = [["trainer", "method", "D", "seeds", "statistical efficiency", "speed"]]
+    for (name, delay, method), runs in sorted(groups.items()):
+        efficiency, speeds = compare(runs, stored)
+        cells = [str(delay or "-"), str(len(runs)), f"{efficiency:.2f}", value_range(speeds, 2)]
+        rows.append([name, method, *cells])
     return table(rows)
 
 
@@ -188,16 +174,23 @@ def sharded(results: Mapping[str, Result]) -> str:
     return table(rows)
 
 
-def sharded_summary(results: Mapping[str, Result]) -> str:
-    """Tabulates the means of the sharded trainers at D = 10, for the README."""
-    bars = {bar["what"]: bar["value"] for bar in results["ddp_sharded"]["bars"]}
+def trainers_summary(results: Mapping[str, Result]) -> str:
+    """Tabulates the public trainers at D = 10, for the README."""
+    both = results["ddp_trainers"]["bars"] + results["ddp_sharded"]["bars"]
+    bars = {bar["what"]: f"{bar['value']:.2f}" for bar in both if bar["value"] is not None}
+
+    def cells(name: str) -> list[str]:
+        return [bars[f"{name}: speed"], bars[f"{name}: efficiency"]]
+
+    rows = [["unedited trainer", "trained parameters", "speed", "statistical efficiency"]]
+    for name, label in TRAINER_LABELS.items():
+        size = f"{TRAINERS[name].trained_bytes / 4e6:.1f} M"
+        rows.append([f"{label}, DDP", size, *cells(f"{name}, D = 10")])
     runs = results["ddp_sharded"]["figures"]["runs"]
-    rows = [["unedited trainer", "parameters", "speed", "statistical efficiency"]]
     speed = runs["trl, plain"]["step_s"] / runs["trl, lasgd"]["step_s"]
-    rows.append(["TRL, FSDP2", "82 M", f"{speed:.2f}", f"{bars['trl: efficiency']:.2f}"])
-    for trainer in ("trainer-fsdp", "trainer-zero2", "lightning", "zero3"):
-        values = [bars[f"{trainer}, D = 10: {what}"] for what in ("speed", "efficiency")]
-        rows.append([SHARDED_LABELS[trainer], "0.1 M, padded", *(f"{each:.2f}" for each in values)])
+    rows.append(["TRL, FSDP2", "82 M", f"{speed:.2f}", bars["trl: efficiency"]])
+    for name in ("trainer-fsdp", "trainer-zero2"):
+        rows.append([SHARDED_LABELS[name], "0.1 M, padded steps", *cells(f"{name}, D = 10")])
     return table(rows)
 
 
