@@ -9,12 +9,13 @@ from __future__ import annotations
 import argparse
 import re
 import sys
+from collections import UserDict
 from collections.abc import Mapping, Sequence
 
 from census import blocks as census_blocks
 from shared import ddp_blocks, research_blocks, rule_blocks, user_blocks
-from shared.markdown import table
-from shared.reporting import FOLDER, Result, read_results
+from shared.markdown import paragraph, table
+from shared.reporting import FOLDER, Result, commits, format_value, read_results
 
 DOCS = FOLDER.parent / "docs"
 PAGES = (FOLDER.parent / "README.md", FOLDER / "README.md", *sorted(DOCS.rglob("*.md")))
@@ -25,13 +26,35 @@ def run_cards(results: Mapping[str, Result]) -> str:
     """Tabulates where each stored result comes from, and how many of its bars it misses."""
     rows = [["result", "command", "commit", "bars missed"]]
     for name, result in results.items():
-        card = result["card"]
-        command = card["command"].removeprefix("python benchmarks/").replace("|", "\\|")
-        missed = sum(bar["holds"] is False for bar in result["bars"])
+        command = result["card"]["command"].removeprefix("python benchmarks/").replace("|", "\\|")
         link = f"[{name}](results/{name}.json)"
-        rows.append([link, f"`{command}`", card["commit"], f"{missed} of {len(result['bars'])}"])
+        missed = f"{len(find_missed_bars(result))} of {len(result['bars'])}"
+        rows.append([link, f"`{command}`", ", ".join(commits(result)), missed])
     return table(rows)
 
+
+def find_missed_bars(result: Result) -> list[Mapping]:
+    return [bar for bar in result["bars"] if bar["holds"] is False]
+
+
+def missed_bars(cited: Mapping[str, Result]) -> str:
+    """Tabulates the bars that are missed in the results which a page cites."""
+    rows = [["result", "missed bar", "measured", "bar"]]
+    for name, result in cited.items():
+        for bar in find_missed_bars(result):
+            rows.append([name, bar["what"], format_value(bar["value"]) + bar["unit"], bar["bar"]])
+    return table(rows) if len(rows) > 1 else "The results on this page miss no bar.\n"
+
+
+def missed_count(cited: Mapping[str, Result]) -> str:
+    """Counts those bars, for a page that links to their table."""
+    missed = sum(len(find_missed_bars(result)) for result in cited.values())
+    total = sum(len(result["bars"]) for result in cited.values())
+    return paragraph(f"The benchmarks that this page cites miss {missed} of their {total} bars.")
+
+
+SUMMARIES = {"missed_bars": missed_bars, "missed_count": missed_count}
+"""The blocks that are written from the results which the other blocks of their page have read."""
 
 BLOCKS = {
     "ablation": census_blocks.ablation,
@@ -42,14 +65,12 @@ BLOCKS = {
     "ddp_cases": ddp_blocks.cases,
     "ddp_switching": ddp_blocks.switching,
     "ddp_launcher": ddp_blocks.launcher,
-    "ddp_launcher_speeds": ddp_blocks.launcher_speeds,
     "ddp_overhead": ddp_blocks.overhead,
-    "ddp_speeds": ddp_blocks.speeds,
     "ddp_trainers": ddp_blocks.trainers,
     "devices": ddp_blocks.devices,
     "sharded": ddp_blocks.sharded,
     "sharded_checks": ddp_blocks.sharded_checks,
-    "sharded_summary": ddp_blocks.sharded_summary,
+    "trainers_summary": ddp_blocks.trainers_summary,
     "families": rule_blocks.families,
     "faults": user_blocks.faults,
     "host_cost": user_blocks.host_cost,
@@ -64,9 +85,37 @@ BLOCKS = {
 """The functions that write the blocks, by the names in the pages' markers."""
 
 
+class _ReadResults(UserDict):
+    """The stored results, with a record of those that have been read."""
+
+    def __init__(self, results: Mapping[str, Result]):
+        super().__init__(results)
+        self.read: dict[str, Result] = {}
+
+    def __getitem__(self, name: str) -> Result:
+        self.read[name] = self.data[name]
+        return self.data[name]
+
+
+def find_cited(page: str, results: Mapping[str, Result]) -> dict[str, Result]:
+    """Returns the results from which the blocks of a page are written."""
+    watched = _ReadResults(results)
+    for block in _BLOCK.finditer(page):
+        if block[2] not in SUMMARIES:
+            BLOCKS[block[2]](watched)
+    return watched.read
+
+
 def render(page: str, results: Mapping[str, Result]) -> str:
     """Returns the page with every marked block regenerated and all other text unchanged."""
-    return _BLOCK.sub(lambda block: block[1] + BLOCKS[block[2]](results) + block[3], page)
+
+    def regenerate(block: re.Match[str]) -> str:
+        begin, name, end = block.groups()
+        if name in SUMMARIES:
+            return begin + SUMMARIES[name](find_cited(page, results)) + end
+        return begin + BLOCKS[name](results) + end
+
+    return _BLOCK.sub(regenerate, page)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -16,6 +16,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          fetch-depth: 0  # the stored results are checked against the history of the update rule
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

@@ -207,22 +207,39 @@ def _command(argv: Sequence[str]) -> str:
 
 
 def _commit() -> str | None:
-    """Returns the current commit, followed by `+` if the tree is dirty, or None outside a git
-    checkout.
+    """Returns the current commit, or None outside a git checkout.
+
+    It is followed by `+` if any file but a stored result has changes.
     """
+    commit = git("rev-parse", "--short=12", "HEAD")
+    changes = git("status", "--porcelain", "--untracked-files=no", "--", ":/", ":!results")
+    if commit is None:
+        return None
+    return commit if changes == "" else f"{commit}+"
+
+
+def git(*arguments: str) -> str | None:
+    """Returns what git prints in the benchmarks' folder, or None if it fails."""
     try:
         process = subprocess.run(
-            ["git", "describe", "--always", "--dirty=+", "--abbrev=12", "--exclude=*"],
+            ["git", *arguments],
             cwd=FOLDER,
             capture_output=True,
-            text=True,
+            encoding="utf-8",
             timeout=30,
             check=True,
             env={**os.environ, "GIT_OPTIONAL_LOCKS": "0"},
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return process.stdout.strip() or None
+    return process.stdout.strip()
+
+
+def commits(result: Result) -> list[str]:
+    """Returns the commits at which the parts of a stored result were measured."""
+    runs = result["figures"].get("runs", {})
+    parts = [*runs.values(), result["card"]]
+    return list(dict.fromkeys(str(part["commit"]) for part in parts))
 
 
 def _jsonable(value: Any) -> Any:
