@@ -23,7 +23,7 @@ class FakeTransport:
     links = staticmethod(dict)
 
     def __init__(self, clock: VirtualClock, join_s: float = 0.0, inner_s: float = 0.0) -> None:
-        self.rank, self.address, self.bytes_sent = 1, "127.0.0.1", 0
+        self.rank, self.bytes_sent = 1, 0
         self.clock, self.join_s, self.inner_s, self.error = clock, join_s, inner_s, None
         self.calls: list[tuple] = []
 
@@ -83,7 +83,7 @@ def seconds(group, clock, vector, timeout_s=TIMEOUT_S) -> float:
 def test_it_is_a_group_and_shows_the_wrapped_groups_attributes():
     group, inner, _ = padded()
     assert isinstance(group, Transport)
-    assert (group.rank, group.address, group.world_size) == (1, "127.0.0.1", 4)
+    assert (group.rank, group.world_size) == (1, 4)
     inner.bytes_sent = 17
     assert group.bytes_sent == 17
 

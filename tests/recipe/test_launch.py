@@ -276,8 +276,9 @@ def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_th
 
 RENDEZVOUS = """
 import os, torch, torch.distributed as dist
-from lasgd.communication.rendezvous.torchrun import wait_transport
-group = wait_transport(50.0)
+from lasgd.communication.rendezvous.torchrun import wait_peers
+from lasgd.communication.transport.selection import TransportSelector
+group = TransportSelector()(wait_peers(50.0), 50.0)
 x = torch.ones(1) * (1 + group.rank)
 group.wait_all_reduce(torch.zeros(1), x, 50.0)
 assert x.item() == 3, x

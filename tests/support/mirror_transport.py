@@ -14,7 +14,6 @@ from lasgd.communication.transport.base import Segment
 class MirrorTransport:
     """Gives one rank the work and the message sizes of a run with `world_size` equal ranks."""
 
-    address = "127.0.0.1"
     bytes_sent = 0
 
     def __init__(self, rank: int, world_size: int):

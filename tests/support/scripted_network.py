@@ -173,7 +173,6 @@ class ScriptedTransport:
     def __init__(self, network: ScriptedNetwork, rank: int):
         self.rank = rank
         self.world_size = network.world_size
-        self.address = "127.0.0.1"
         self.bytes_sent = 0
         self._network = network
 

@@ -23,7 +23,7 @@ from lasgd.communication.backend.rank_environment import LAUNCH_VARIABLE
 from lasgd.communication.network.secret import Secret
 from lasgd.communication.rendezvous.group import RankGroup, StaticRendezvous
 from lasgd.communication.rendezvous.lighthouse_client import LighthouseRendezvous
-from lasgd.communication.rendezvous.torchrun import wait_transport
+from lasgd.communication.rendezvous.torchrun import wait_peers
 from lasgd.communication.transport.base import Transport
 from lasgd.config import AveragingConfig
 from lasgd.core.agreement.timeouts import ROUND_TIMEOUT_S
@@ -208,9 +208,8 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
             config.lighthouse, Secret.from_environment(), config.transport_factory, rank, resumes
         )
     else:
-        rendezvous = StaticRendezvous(
-            wait_transport(config.start_timeout_s, config.transport_factory)
-        )
+        peers = wait_peers(config.start_timeout_s)
+        rendezvous = StaticRendezvous(config.transport_factory(peers, config.start_timeout_s))
     return RankGroup(rendezvous, config.start_timeout_s)
 
 

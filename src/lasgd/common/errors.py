@@ -50,15 +50,15 @@ class DivergenceError(LasgdError):
 class PeerError(LasgdError):
     """Another rank was lost, timed out, or has a different model or configuration."""
 
-    culprits: tuple[int, ...] = ()
-    """The ranks that have failed or have sent something wrong, if they are known."""
-
 
 class MalformedMessageError(PeerError):
     """Another process has sent something that this version of lasgd never sends.
 
     Repeating the request cannot help.
     """
+
+    culprit: int | None = None
+    """The rank that has sent the message, if a rank has."""
 
 
 class InternalError(LasgdError):

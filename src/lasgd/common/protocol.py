@@ -121,7 +121,7 @@ def malformed(sender: str, what: str, problem: str) -> MalformedMessageError:
         "machine; see docs/security.md"
     )
     if rank := re.fullmatch(r"rank (\d+)", sender):
-        error.culprits = (int(rank[1]),)
+        error.culprit = int(rank[1])
     return error
 
 

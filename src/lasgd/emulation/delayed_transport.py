@@ -77,7 +77,6 @@ class DelayedTransport:
         self._transport = transport
         self.rank = transport.rank
         self.world_size = transport.world_size
-        self.address = transport.address
         self.wait_exchange = transport.wait_exchange
         self.abort = transport.abort
         self.leave = transport.leave

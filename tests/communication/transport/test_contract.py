@@ -9,9 +9,10 @@ import torch.distributed as dist
 from group_contract import GroupContract
 from helpers import LIMIT_S, wait_all
 from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.rendezvous.torchrun import wait_transport
+from lasgd.communication.rendezvous.torchrun import wait_peers
 from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.communication.transport.gloo_process_group import GlooProcessGroup
+from lasgd.communication.transport.selection import TransportSelector
 from lasgd.communication.transport.zeromq import ZmqTransport
 from messengers import messengers, peers_of
 from scripted_network import ScriptedNetwork
@@ -94,13 +95,13 @@ def test_an_environment_that_cannot_work_is_a_configuration_error(monkeypatch, e
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(ConfigurationError, match=words):
-        wait_transport(1.0)
+        wait_peers(1.0)
 
 
 def test_without_an_environment_a_rank_is_alone(monkeypatch):
     for name in ("RANK", "WORLD_SIZE"):
         monkeypatch.delenv(name, raising=False)
-    group = wait_transport(5.0)
+    group = TransportSelector()(wait_peers(5.0), 5.0)
     assert (group.rank, group.world_size) == (0, 1)
     group.leave()
 

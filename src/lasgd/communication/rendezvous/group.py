@@ -300,10 +300,10 @@ class RankGroup:
         if not isinstance(error, MalformedMessageError):
             return
         # While its sender is a member, another attempt would fail in the same way.
-        if not (error.culprits and self.rendezvous.has_model) or self.rank in error.culprits:
+        if error.culprit is None or error.culprit == self.rank or not self.rendezvous.has_model:
             raise error
         logging.getLogger("lasgd").warning(f"rank {self.rank}: {error}. That rank is expelled")
-        self.rendezvous.expel(error.culprits[0])
+        self.rendezvous.expel(error.culprit)
         self.abort()
 
     def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
@@ -365,10 +365,6 @@ class RankGroup:
     ) -> tuple[float, float]:
         """Sends one row of `chunks` to each member, receives one from each, and sums the header."""
         return self._run(self.transport.wait_all_to_all, header, chunks, received, timeout_s)
-
-    def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
-        """Gathers every member's chunk into the rows of `received`. Returns the completion time."""
-        return self._run(self.transport.wait_all_gather, chunk, received, timeout_s)
 
     def wait_scatter_gather(
         self, header: Tensor, segments: Sequence[Segment], timeout_s: float

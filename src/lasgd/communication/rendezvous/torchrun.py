@@ -49,10 +49,9 @@ from lasgd.communication.network.secret import Secret
 from lasgd.communication.network.sockets import parse_address
 from lasgd.communication.network.store_client import SharedStore, StoreClient
 from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.transport.base import Transport, TransportFactory
 from lasgd.communication.transport.gloo_process_group import first_line
 from lasgd.communication.transport.peers import Peers
-from lasgd.communication.transport.selection import TransportSelector, create_messenger
+from lasgd.communication.transport.selection import create_messenger
 from lasgd.system.host import HAS_FULL_TCP_STORE
 
 T = TypeVar("T")
@@ -75,12 +74,6 @@ _call_numbers = itertools.count(1)  # equal on all ranks, which rendezvous in th
 # for the next run.
 _bootstrap_servers: dict[tuple[str, int], dist.TCPStore] = {}
 _servers: dict[Secret, StoreServer] = {}
-
-
-def wait_transport(timeout_s: float, factory: TransportFactory | None = None) -> Transport:
-    """Returns a transport over the ranks of `wait_peers`."""
-    factory = factory or TransportSelector()
-    return factory(wait_peers(timeout_s), timeout_s)
 
 
 def wait_peers(timeout_s: float) -> Peers:

@@ -60,8 +60,6 @@ class Transport(Protocol):
 
     rank: int
     world_size: int
-    address: str
-    """The IP address at which the other ranks reach this one."""
 
     @property
     def bytes_sent(self) -> int:

@@ -43,10 +43,10 @@ class GlooTransport:
         self.abort = peers.abort
         self.is_local = peers.is_local
         """Whether all ranks are connected over loopback."""
-        self.address = LOOPBACK if self.is_local else peers.messenger.host
+        self._address = LOOPBACK if self.is_local else peers.messenger.host
         self._bytes_sent = 0
         self._gradient_group: GlooDDPProcessGroup | None = None
-        self._process_group = GlooProcessGroup(peers, "gloo", self.address, timeout_s)
+        self._process_group = GlooProcessGroup(peers, "gloo", self._address, timeout_s)
 
     def wait_all_reduce(
         self, header: Tensor, vector: Tensor, timeout_s: float
@@ -134,7 +134,7 @@ class GlooTransport:
 
     def wait_gradient_group(self, timeout_s: float) -> GlooDDPProcessGroup:
         """Opens a second process group for DDP's gradient all-reduces."""
-        group = GlooProcessGroup(self.peers, "gradients", self.address, timeout_s)
+        group = GlooProcessGroup(self.peers, "gradients", self._address, timeout_s)
         self._gradient_group = GlooDDPProcessGroup(group, timeout_s)
         return self._gradient_group
 

@@ -188,10 +188,9 @@ class Peers:
         self._read_notices(0.0)
         return self._is_aborted or any(self._departed.copy().values())
 
-    def failure(self, details: str, culprits: Sequence[int] = ()) -> PeerError:
+    def failure(self, details: str) -> PeerError:
         """Tells the other ranks that the current operation has failed, and returns the error."""
         error = PeerError(f"{self._operation}{details}")
-        error.culprits = tuple(culprits)
         self._send_notices(f"{_REPORTS}{error}")
         return error
 

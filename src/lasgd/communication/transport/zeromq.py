@@ -52,7 +52,6 @@ class ZmqTransport:
         self.rank = peers.rank
         self.world_size = peers.world_size
         self.bytes_sent = 0
-        self.address = peers.messenger.host
         self.wait_exchange = peers.wait_exchange
         self.links = peers.links
         self.abort = peers.abort
@@ -204,7 +203,7 @@ class ZmqTransport:
         try:
             row = check_row(self.rank, reduce(), gathered[self.rank])
         except PeerError as error:
-            raise self.peers.failure(f": {error}", error.culprits) from error
+            raise self.peers.failure(f": {error}") from error
         own = gathered[self.rank].copy_(row)  # the next segment may reuse the memory of `row`
         self.peers.send(self.peers.others, self._key(_GATHER), _split(as_bytes(own)))
         self.bytes_sent += len(self.peers.others) * row.nbytes
@@ -222,7 +221,7 @@ class ZmqTransport:
     def _check_size(self, peer: int, size: int, expected: int) -> None:
         if size != expected:
             problem = f": rank {peer} has sent {size:,} bytes, and {expected:,} were expected"
-            raise self.peers.failure(problem, [peer])
+            raise self.peers.failure(problem)
 
 
 def _add_in_place(total: Tensor, addends: Sequence[Tensor]) -> Tensor:

@@ -397,13 +397,11 @@ class CompressedRound:
         """
         for rank, (codes, elements) in zip(self._all_reduce.members, rows, strict=True):
             if defect := self._codec.find_defect(codes.unsqueeze(0), elements):
-                error = PeerError(
+                raise PeerError(
                     f"rank {rank} has sent {defect} in the {self._codec.name} format, so the round "
                     "was discarded. Check that all ranks run the same version, and test that "
                     "machine's memory"
                 )
-                error.culprits = (rank,)
-                raise error
 
     def _gains(self, chunk: Tensor, offset: int) -> list[tuple[Tensor, float]]:
         """Returns views of the `chunk` at `offset` of the fragment, each with its gain."""
