@@ -55,9 +55,7 @@ def wait_round(group: lasgd.RankGroup, row_bytes: int, number: int) -> float:
     )
     outgoing, incoming, gathered = torch.zeros(3, RANKS, row_bytes, dtype=torch.uint8)
     return (
-        group.wait_scatter_gather(
-            header, [Segment(outgoing, incoming, lambda: incoming[0], gathered)], 60
-        )
+        group.wait_scatter_gather(header, [Segment(outgoing, incoming, lambda: None, gathered)], 60)
         - begin_s
     )
 

@@ -148,9 +148,9 @@ class GroupContract:
             header[rank] = rank + 1
 
             def segment(index: int) -> Segment:
-                def reduce() -> torch.Tensor:
+                def reduce() -> None:
                     calls.append((index, header.view(-1).tolist()))
-                    return incoming.sum(0, dtype=torch.uint8)
+                    gathered[rank].copy_(incoming.sum(0, dtype=torch.uint8))
 
                 incoming = torch.stack([row(index, rank, 0)] * world_size)
                 outgoing, gathered = (
@@ -170,13 +170,11 @@ class GroupContract:
 
         raise_any(self.on_all(world_size, body))
 
-    @pytest.mark.parametrize("is_rejected", [False, True])
-    def test_a_failed_reduction_fails_the_collective_on_all_ranks_at_once(self, is_rejected):
+    def test_a_failed_reduction_fails_the_collective_on_all_ranks_at_once(self):
         def body(transport: Transport):
-            def reduce() -> torch.Tensor:
-                if transport.rank and is_rejected:
+            def reduce() -> None:
+                if transport.rank:
                     raise PeerError("rank 1 has sent nonsense")
-                return torch.zeros(3 - transport.rank, dtype=torch.uint8)
 
             outgoing, incoming, gathered = torch.zeros(3, 2, 3, dtype=torch.uint8)
             segment = Segment(outgoing, incoming, reduce, gathered)

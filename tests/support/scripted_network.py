@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 from torch import Tensor
 
 from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.transport.base import P2PMessage, Rows, check_row
+from lasgd.communication.transport.base import P2PMessage, Rows
 from lasgd.communication.transport.cost import ring_bytes_sent, total_bytes
 
 
@@ -119,6 +119,15 @@ class ScriptedNetwork:
             self._changed.notify_all()
 
 
+def _check_row(sender: int, row: Tensor, target: Tensor) -> Tensor:
+    """Returns `row`. Raises PeerError if it does not have the size of `target`."""
+    if row.nbytes != target.nbytes:
+        raise PeerError(
+            f"rank {sender} has sent {row.nbytes:,} bytes, and {target.nbytes:,} were expected"
+        )
+    return row
+
+
 class ScriptedP2PTransport:
     """A fake point-to-point transport, which delivers messages immediately within one process."""
 
@@ -205,7 +214,7 @@ class ScriptedTransport:
         total, rows = self._wait("all-to-all", combine, contribution, timeout_s)
         header.copy_(total)
         for rank, row in enumerate(received):
-            row.copy_(check_row(rank, rows[rank][self.rank], row).view_as(row))
+            row.copy_(_check_row(rank, rows[rank][self.rank], row).view_as(row))
         self.bytes_sent += ring_bytes_sent(header.nbytes, self.world_size)
         self.bytes_sent += total_bytes(pieces) - pieces[self.rank].nbytes
         now_s = time.perf_counter()
@@ -217,7 +226,7 @@ class ScriptedTransport:
             f"all-gather of {total_bytes(received)} bytes", dict, piece.clone(), timeout_s
         )
         for rank, row in enumerate(received):
-            row.copy_(check_row(rank, pieces[rank], row).view_as(row))
+            row.copy_(_check_row(rank, pieces[rank], row).view_as(row))
         self.bytes_sent += (self.world_size - 1) * piece.nbytes
         return time.perf_counter()
 

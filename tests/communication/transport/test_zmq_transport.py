@@ -95,7 +95,7 @@ def test_a_row_of_the_wrong_length_is_an_error_that_names_its_sender(sent, expec
     def call(transport) -> None:
         sizes = (sent, 0, 0, 0) if transport.rank else (0, 0, 0, expected)
         rows = [torch.zeros(size, dtype=torch.uint8) for size in sizes]
-        segment = Segment(rows[:2], rows[2:], lambda: rows[1], [rows[1]] * 2)
+        segment = Segment(rows[:2], rows[2:], lambda: None, [rows[1]] * 2)
         transport.wait_scatter_gather(torch.zeros(2, 1), [segment], LIMIT_S)
 
     with messengers(2) as created:

@@ -18,7 +18,7 @@ from torch import Tensor
 from lasgd.common.errors import MalformedMessageError, PeerError
 from lasgd.common.protocol import Count, decode_all, encode
 from lasgd.communication.network.messenger import Contact, LinkStatus, Messenger
-from lasgd.communication.transport.base import Rows, Segment, Transport, check_row
+from lasgd.communication.transport.base import Rows, Segment, Transport
 
 
 class Rendezvous(ABC):
@@ -388,11 +388,11 @@ class RankGroup:
             header = header.new_zeros(self.world_size, 1)
         for segment in segments:
             try:
-                own = segment.gathered[transport.rank]
-                row = check_row(transport.rank, segment.reduce(), own)
+                segment.reduce()
             except PeerError as error:
                 transport.leave(str(error))  # the other members are waiting for this row
                 raise
+            row = segment.gathered[transport.rank]
             arrived_s = transport.wait_all_gather(row, segment.gathered, timeout_s)
         return arrived_s
 

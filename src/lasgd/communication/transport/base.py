@@ -35,23 +35,14 @@ class Segment(NamedTuple):
     """Row k goes to member k."""
     incoming: Rows
     """Row j is filled from member j."""
-    reduce: Callable[[], Tensor]
-    """Returns this member's reduced row, given the summed header and `incoming`. May raise
+    reduce: Callable[[], None]
+    """Writes this member's row of `gathered`, given the summed header and `incoming`. May raise
     PeerError."""
     gathered: Rows
     """Row j is filled with the reduced row of member j. The rows are not accessed before `reduce`
     has returned."""
     needs_all_segments: bool = False
     """Whether `reduce` must not be called until `incoming` has been filled in every segment."""
-
-
-def check_row(sender: int, row: Tensor, target: Tensor) -> Tensor:
-    """Returns `row`. Raises PeerError if it does not have the size of `target`."""
-    if row.nbytes != target.nbytes:
-        raise PeerError(
-            f"rank {sender} has sent {row.nbytes:,} bytes, and {target.nbytes:,} were expected"
-        )
-    return row
 
 
 @runtime_checkable

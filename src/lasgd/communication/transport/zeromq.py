@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import NoReturn
 
 import torch
@@ -20,7 +20,7 @@ from torch import Tensor
 
 from lasgd.common.errors import ConfigurationError, PeerError
 from lasgd.communication.network.message_stream import Priority
-from lasgd.communication.transport.base import P2PTransport, Rows, Segment, check_row
+from lasgd.communication.transport.base import P2PTransport, Rows, Segment
 from lasgd.communication.transport.cost import ring_bytes_sent, total_bytes
 from lasgd.communication.transport.gloo_process_group import megabytes
 from lasgd.communication.transport.p2p import ZmqP2PTransport, as_bytes
@@ -115,7 +115,8 @@ class ZmqTransport:
     def wait_all_gather(self, chunk: Tensor, received: Rows, timeout_s: float) -> float:
         """Gathers every rank's chunk into `received` on all ranks. Returns the completion time."""
         self._begin("all-gather", timeout_s)
-        self._send_reduced(lambda: chunk, received)
+        received[self.rank].copy_(chunk)
+        self._send_own_row(received)
         self._wait_rows(_GATHER, received)
         return self.peers.wait_sent()
 
@@ -152,7 +153,11 @@ class ZmqTransport:
                 self._wait_rows(_SCATTER, following.incoming)
                 following.incoming[self.rank].copy_(following.outgoing[self.rank])
                 num_received += 1
-            self._send_reduced(segment.reduce, segment.gathered)
+            try:
+                segment.reduce()
+            except PeerError as error:
+                raise self.peers.failure(f": {error}") from error
+            self._send_own_row(segment.gathered)
         for segment in segments:
             self._wait_rows(_GATHER, segment.gathered)
         return header_s, self.peers.wait_sent()
@@ -199,24 +204,17 @@ class ZmqTransport:
             offset = 0
         self.bytes_sent += sum(total_bytes(rows) - rows[self.rank].nbytes for rows in outgoing)
 
-    def _send_reduced(self, reduce: Callable[[], Tensor], gathered: Rows) -> None:
-        try:
-            row = check_row(self.rank, reduce(), gathered[self.rank])
-        except PeerError as error:
-            raise self.peers.failure(f": {error}") from error
-        own = gathered[self.rank].copy_(row)  # the next segment may reuse the memory of `row`
+    def _send_own_row(self, gathered: Rows) -> None:
+        own = gathered[self.rank]
         self.peers.send(self.peers.others, self._key(_GATHER), _split(as_bytes(own)))
-        self.bytes_sent += len(self.peers.others) * row.nbytes
+        self.bytes_sent += len(self.peers.others) * own.nbytes
 
     def _wait_rows(self, kind: str, rows: Rows, offset: int = 0) -> None:
         for peer in self.peers.others:
-            self._wait_into(peer, kind, as_bytes(rows[peer]), offset)
-
-    def _wait_into(self, peer: int, kind: str, view: memoryview, offset: int = 0) -> None:
-        for part in _split(view, offset):
-            message = self.peers.wait_message(peer, self._key(kind))
-            self._check_size(peer, offset + message.size, offset + len(part))
-            message.copy_to(part)
+            for part in _split(as_bytes(rows[peer]), offset):
+                message = self.peers.wait_message(peer, self._key(kind))
+                self._check_size(peer, offset + message.size, offset + len(part))
+                message.copy_to(part)
 
     def _check_size(self, peer: int, size: int, expected: int) -> None:
         if size != expected:
@@ -224,10 +222,9 @@ class ZmqTransport:
             raise self.peers.failure(problem)
 
 
-def _add_in_place(total: Tensor, addends: Sequence[Tensor]) -> Tensor:
+def _add_in_place(total: Tensor, addends: Sequence[Tensor]) -> None:
     for addend in addends:
         total.add_(addend)
-    return total
 
 
 def _split(view: memoryview, offset: int = 0) -> list[memoryview]:

@@ -216,22 +216,20 @@ class CompressingAverager(Averager):
         self, codec: Codec, encoded: CompressedRound, header: Tensor, timeout_s: float
     ) -> float:
         """Scatters, reduces and gathers the rows of a round. Returns the arrival time."""
-        own_index = self._group.members.index(self._group.rank)
         # A CPU reduces one segment while the next travels. A GPU reduces all of them at once,
         # because it is fast, and each result costs kernel launches and a synchronization.
         is_batched = not self._replica.fences.is_on_host
 
-        def reduce(blocks: range, own_row: Tensor) -> Tensor:
+        def reduce(blocks: range) -> None:
             if not is_batched:
                 self._abort_on_error(partial(encoded.reduce, _weights(header), blocks))
             elif blocks.start == 0:
                 self._abort_on_error(partial(encoded.reduce, _weights(header), encoded.blocks))
-            return own_row
 
         segments = []
         for blocks in self._split_blocks(codec, encoded.blocks):
             outgoing, incoming, gathered = encoded.rows(blocks)
-            reduce_segment = partial(reduce, blocks, gathered[own_index])
+            reduce_segment = partial(reduce, blocks)
             segments.append(Segment(outgoing, incoming, reduce_segment, gathered, is_batched))
         arrived_s = self._group.wait_scatter_gather(header, segments, timeout_s)
 
