@@ -275,7 +275,7 @@ class Echo:
             raise OSError("planned tick")
 
 
-def test_a_service_answers_when_it_likes_and_its_errors_end_nothing(capfd):
+def test_a_service_answers_when_it_likes_and_its_errors_end_nothing(caplog):
     with StoreServer("127.0.0.1", 0, SECRET, [Echo()]) as server:
         client = StoreClient(server.address, SECRET)
         for _ in range(3):
@@ -283,7 +283,7 @@ def test_a_service_answers_when_it_likes_and_its_errors_end_nothing(capfd):
         with pytest.raises(StoreRequestError, match="rejected 'fail': OSError: planned"):
             client.request("fail", timeout_s=LIMIT_S)
         client.close()
-    assert capfd.readouterr().err.count("planned tick") >= 1
+    assert caplog.text.count("planned tick") >= 1
 
 
 def test_an_address_that_is_taken_or_elsewhere_is_named(server):

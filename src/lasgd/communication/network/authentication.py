@@ -10,6 +10,7 @@ join.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
 import math
@@ -163,7 +164,7 @@ class CurveAuthenticator:
         self._thread.start()
 
     def _run(self) -> None:
-        has_logged = False
+        log_once = functools.cache(logging.getLogger("lasgd").exception)
         while True:
             try:
                 ready, _, _ = zmq.select(
@@ -177,11 +178,7 @@ class CurveAuthenticator:
                 break
             except Exception:
                 # without this thread no rank can connect, and terminating the context hangs
-                if not has_logged:
-                    logging.getLogger("lasgd").exception(
-                        "the authentication thread continues after an error"
-                    )
-                has_logged = True
+                log_once("the authentication thread continues after an error")
                 time.sleep(0.01)  # a persistent error must not become a busy loop
         self._close_sockets()
 

@@ -81,7 +81,7 @@ def _wrap(ticks: int) -> int:
     return (ticks + 2**31) % 2**32 - 2**31
 
 
-@dataclass
+@dataclass(eq=False)  # finding a message in a queue must not compare contents
 class Message:
     """A received message. `bytes(message)` returns a copy of its content."""
 
@@ -174,11 +174,6 @@ class MessageStream:
         return not (self._in_flight or self._to_repeat or any(self.queues))
 
     @property
-    def round_trip_s(self) -> float:
-        """The moving average of the round trip, or 0 until it has been measured."""
-        return self.window.round_trip_s
-
-    @property
     def min_bytes_per_s(self) -> float:
         """The lower of the measured rates of both directions, or 0 if neither is measured."""
         rates = (self.bytes_per_s, self.arrivals.bytes_per_s)
@@ -198,14 +193,6 @@ class MessageStream:
     def _is_limited(self) -> bool:
         """Whether the window limits the sender, or soon will."""
         return any(self.queues) or self._in_flight_bytes > self.window.size_bytes / 2
-
-    def limit_queueing(self, max_s: float) -> None:
-        """Keeps the delay that this stream adds to the link's queue below `max_s`."""
-        self.window.limit_queueing(max_s)
-
-    def change_path(self) -> None:
-        """Resets the measured delays, because the following packets take another route."""
-        self.window.change_path()
 
     def flush(self) -> None:
         """Asks the peer from now on to acknowledge all data at once, so that closing is quick."""

@@ -8,6 +8,7 @@ provides the connections and their encryption (CURVE). See docs/design/0027-encr
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import math
 import os
@@ -261,9 +262,7 @@ class Messenger:
 
     def _remove_from_inbox(self, message: Message) -> None:
         queue = self._inbox[message.channel, message.key]
-        # Not `queue.remove`, which would compare the contents of messages.
-        index = next(index for index, queued in enumerate(queue) if queued is message)
-        del queue[index]
+        queue.remove(message)
         self._inbox_bytes -= message.memory_bytes
         if not queue:
             del self._inbox[message.channel, message.key]
@@ -284,7 +283,7 @@ class Messenger:
     def limit_queueing(self, name: str, max_s: float) -> None:
         """Slows down the messages to `name`, so that they delay other traffic by about `max_s`."""
         with self._changed:
-            self._peer(name).stream.limit_queueing(max_s)
+            self._peer(name).stream.window.limit_queueing(max_s)
 
     def link(self, name: str) -> LinkStatus:
         """Returns the state of the link to the messenger `name`."""
@@ -304,7 +303,7 @@ class Messenger:
                 route = "direct"
             return LinkStatus(
                 route=route,
-                round_trip_s=peer.stream.round_trip_s,
+                round_trip_s=peer.stream.window.round_trip_s,
                 bytes_per_s=peer.stream.bytes_per_s,
                 silent_s=now_s - peer.heard_s,
                 is_closed=peer.has_answered and not peer.heard_by_route,
@@ -365,7 +364,7 @@ class Messenger:
 
     def _run(self) -> None:
         self._poller = zmq.Poller()
-        has_logged = False
+        log_once = functools.cache(logging.getLogger("lasgd").exception)
         self._poller.register(self._wakeup_reader, zmq.POLLIN)
         self._poller.register(self._listener, zmq.POLLIN)
         if self._relay:
@@ -381,11 +380,8 @@ class Messenger:
                         self._receive_packets(source)
                     self._send_packets(time.perf_counter())
             except Exception:  # without this thread, the process could not communicate
-                if not has_logged:
-                    logging.getLogger("lasgd").exception(
-                        "the messenger's thread continues after an error"
-                    )
-                has_logged = True
+                log_once("the messenger's thread continues after an error")
+
         for source, _ in self._poller.sockets:
             source.close()
         with self._changed:
@@ -574,7 +570,7 @@ class Messenger:
         peer.stream.max_bytes_per_s = self.max_relayed_bytes_per_s if route == _RELAY else math.inf
         if route != peer.route:
             peer.route = route
-            peer.stream.change_path()
+            peer.stream.window.change_path()
             peer.sent_by_route[route] = 0.0  # the next packet shows the peer what it has missed
         return is_working
 

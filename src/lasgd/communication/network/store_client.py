@@ -100,21 +100,19 @@ class StoreClient:
             raise StoreRequestError(f"the store at {self.address} rejected {operation!r}: {reason}")
         return fields[1:]
 
-    def request_values(
-        self, count: int, operation: str, *arguments: bytes, timeout_s: float
-    ) -> list[bytes]:
-        """Like `request`, but raises MalformedMessageError unless there are `count` results."""
+    def request_value(self, operation: str, *arguments: bytes, timeout_s: float) -> bytes:
+        """Like `request`, but raises MalformedMessageError unless there is a single result."""
         results = self.request(operation, *arguments, timeout_s=timeout_s)
-        problem = f"it has {len(results)} values instead of {count}"
-        require(len(results) == count, f"the server at {self.address}", operation, problem)
-        return results
+        problem = f"it has {len(results)} values instead of 1"
+        require(len(results) == 1, f"the server at {self.address}", operation, problem)
+        return results[0]
 
     def request_json(self, operation: str, *arguments: bytes, timeout_s: float, schema: Any) -> Any:
         """Like `request`, but decodes a single JSON result of the type `schema`.
 
         Raises MalformedMessageError.
         """
-        [payload] = self.request_values(1, operation, *arguments, timeout_s=timeout_s)
+        payload = self.request_value(operation, *arguments, timeout_s=timeout_s)
         return decode(payload, f"the server at {self.address}", operation, schema=schema)
 
     def close(self) -> None:
@@ -272,7 +270,6 @@ class SharedStore:
         return all(self._request("check", key) == b"1" for key in keys)
 
     def _request(self, operation: str, key: str, *values: bytes) -> bytes:
-        [result] = self.client.request_values(
-            1, operation, key.encode(), *values, timeout_s=self._timeout_s
+        return self.client.request_value(
+            operation, key.encode(), *values, timeout_s=self._timeout_s
         )
-        return result

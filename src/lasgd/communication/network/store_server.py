@@ -9,12 +9,11 @@ avoid executing the request twice.
 from __future__ import annotations
 
 import functools
+import logging
 import socket
 import struct
-import sys
 import threading
 import time
-import traceback
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
@@ -256,7 +255,7 @@ class StoreServer:
             raise ConfigurationError(f"the store cannot listen at {address}: {reason}") from error
         self.address = sockets.format_address(*listener.getsockname()[:2])
         """The `host:port` that clients connect to."""
-        self._has_printed_error = False
+        self._log_once = functools.cache(logging.getLogger("lasgd").exception)
         self._context = zmq.Context(io_threads=1)
         self._authenticator = CurveAuthenticator(self._context, secret)
         self._router = self._context.socket(zmq.ROUTER)
@@ -313,14 +312,9 @@ class StoreServer:
     def _call_guarded(self, action: Callable[[], None]) -> None:
         """Calls `action` and suppresses exceptions to keep the server running.
 
-        The first exception is printed.
+        The first exception is logged.
         """
         try:
             action()
         except Exception:
-            if not self._has_printed_error:
-                self._has_printed_error = True
-                print(
-                    f"lasgd: the store server continues after an error:\n{traceback.format_exc()}",
-                    file=sys.stderr,
-                )
+            self._log_once("the store server continues after an error")

@@ -46,7 +46,7 @@ from lasgd.communication.network.interfaces import (
 )
 from lasgd.communication.network.messenger import Contact, Messenger
 from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.sockets import parse_address
+from lasgd.communication.network.sockets import listen, parse_address
 from lasgd.communication.network.store_client import SharedStore, StoreClient
 from lasgd.communication.network.store_server import StoreServer
 from lasgd.communication.transport.gloo_process_group import first_line
@@ -393,9 +393,7 @@ def _listen(host: str, port: int) -> socket.socket | None:
     if host == "localhost":
         host = LOOPBACK
     try:
-        address = ipaddress.ip_address(host)
-        family = socket.AF_INET if address.version == 4 else socket.AF_INET6
-        return socket.create_server((str(address), port), family=family, backlog=1024)
+        return listen(str(ipaddress.ip_address(host)), port)
     except (ValueError, OSError) as error:
         if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
             raise
