@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from lasgd.common.errors import ConfigurationError, PeerError
+from lasgd.common.errors import ConfigurationError, PeerError, format_error
 from lasgd.common.extras import require
 from lasgd.common.protocol import decode_text
 from lasgd.communication.network.secret import Secret
@@ -165,7 +165,7 @@ def _worker_context() -> Iterator[None]:
                 store.set(FATAL_ERROR_KEY, f"worker {worker} has failed: {BARRIER_MESSAGE}")
                 raise ConfigurationError(BARRIER_MESSAGE) from error
             if _has_ended(lighthouse):
-                description = f"{type(error).__name__}: {error}"
+                description = format_error(error)
                 store.set(
                     FATAL_ERROR_KEY,
                     f"worker {worker} has failed after the end of the run: {description}",

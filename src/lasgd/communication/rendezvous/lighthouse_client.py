@@ -13,7 +13,7 @@ import threading
 import time
 from typing import Any
 
-from lasgd.common.errors import ConfigurationError, MalformedMessageError, PeerError
+from lasgd.common.errors import ConfigurationError, MalformedMessageError, PeerError, format_error
 from lasgd.common.protocol import PROTOCOL_VERSION, check_protocol, encode, require
 from lasgd.common.rank_state_file import is_run_over
 from lasgd.communication.network.messenger import KEEPALIVE_S, Contact, LinkStatus
@@ -369,7 +369,7 @@ class LighthouseRendezvous(Rendezvous):
             except (TimeoutError, PeerError):
                 pass  # the next heartbeat retries
             except Exception as error:  # if this thread exited, the lighthouse would evict the rank
-                description = f"{type(error).__name__}: {error}"
+                description = format_error(error)
                 if description != logged:
                     logged = description
                     logger.warning(

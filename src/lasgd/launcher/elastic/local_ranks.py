@@ -129,20 +129,6 @@ class ElasticAgent(Agent[ElasticReport, ElasticStatus]):
             for rank, rank_command in self._allocate(first).items():
                 self.supervisor.start(rank, rank_command)
 
-    def _start_node(self, local_rank: int, waits: bool) -> int | None:
-        """Starts one more node during the run.
-
-        Returns its first rank, or None if the run accepts no more ranks. With `waits`, it waits for
-        up to ten minutes for an unreachable lighthouse, which may be restarting.
-        """
-        try:
-            commands = self._allocate(local_rank, lambda: waits and not self.supervisor.is_ending)
-        except LasgdError:
-            return None
-        for rank, command in commands.items():
-            self.supervisor.start(rank, command)
-        return min(commands)
-
     def wait_judged(self, exits: SupervisorResult) -> MachineResult:
         """Returns the result of this machine, after all its ranks have exited."""
         ranks = [
@@ -305,10 +291,14 @@ class ElasticAgent(Agent[ElasticReport, ElasticStatus]):
             self._heartbeat.wait_reported()
             if not self._heartbeat.is_reachable:
                 return None
-        new_rank = self._start_node(first, waits)
-        if new_rank is not None:
-            self._restarts_left -= 1
-        return new_rank
+        try:
+            commands = self._allocate(first, lambda: waits and not self.supervisor.is_ending)
+        except LasgdError:  # the run accepts no more ranks
+            return None
+        for rank, command in commands.items():
+            self.supervisor.start(rank, command)
+        self._restarts_left -= 1
+        return min(commands)
 
     def _allocate(
         self, first: int, should_retry: Callable[[], bool] = lambda: True
