@@ -165,6 +165,6 @@ def test_a_follower_shows_its_leaders_group_on_windows_which_has_no_hash_store(m
     node.wait_ranks_assigned.return_value = [4, 5]
     node.wait_first.return_value = [[0, 4], False]
     config = AveragingConfig()
-    group = NodeFollower(node.module, node, config, MagicMock()).wait_group(config, MagicMock())
+    group = NodeFollower(node.module, node, config).wait_group(config, MagicMock())
     assert (group.rank, group.members) == (4, (0, 4))
     group.leave()

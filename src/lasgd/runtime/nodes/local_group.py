@@ -17,6 +17,7 @@ from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.communication.transport.peers import Peers
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.runtime.nodes.weight_copies import NodeWeights
 
 Nodes = tuple[tuple[int, ...], ...]
 """The ranks of every node in torch's default process group, which in an elastic run spans only one
@@ -41,6 +42,7 @@ class MultiGpuNode:
         """Connects the ranks of the node. Collective over `world`, of which it takes ownership."""
         self.module = module
         """The model without its DDP wrapper."""
+        self.weights = NodeWeights(module, process_group)
         self._world = world
         self.nodes = _wait_nodes(self._world, process_group, timeout_s)
         self.ranks = next(ranks for ranks in self.nodes if dist.get_rank() in ranks)
@@ -88,7 +90,7 @@ class MultiGpuNode:
         own. Raises PeerError at once if a rank has exited, and ConfigurationError if a rank passes
         a different `topic`.
         """
-        payloads = self.wait_gathered_bytes(json.dumps([topic, value]).encode(), timeout_s)
+        payloads = self._wait_gathered_bytes(json.dumps([topic, value]).encode(), timeout_s)
         topics, values = zip(*map(json.loads, payloads), strict=True)
         if len(set(topics)) > 1:
             raise ConfigurationError(
@@ -98,7 +100,7 @@ class MultiGpuNode:
             )
         return list(values)
 
-    def wait_gathered_bytes(self, payload: bytes, timeout_s: float = MAX_TIMEOUT_S) -> list[bytes]:
+    def _wait_gathered_bytes(self, payload: bytes, timeout_s: float) -> list[bytes]:
         """Returns the `payload` of every rank.
 
         The exchange takes one all-gather, or two if a payload is larger than the earlier payloads.

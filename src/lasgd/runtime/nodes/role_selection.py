@@ -26,8 +26,7 @@ from lasgd.runtime.data.shared_samples import BatchSplit
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.nodes.local_group import MultiGpuNode
 from lasgd.runtime.nodes.role import LoopSync, Role
-from lasgd.runtime.nodes.step_sync import FollowerSync, NodeSync
-from lasgd.runtime.nodes.weight_copies import NodeWeights
+from lasgd.runtime.nodes.step_sync import NodeSync
 
 
 class NodeRank(Role):
@@ -35,12 +34,9 @@ class NodeRank(Role):
 
     is_alone = False
 
-    def __init__(
-        self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig, weights: NodeWeights
-    ):
+    def __init__(self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig):
         super().__init__(model)
         self.node = node
-        self.weights = weights
         self.module = node.module
         self.averaged = node.module
         self.batch_split = BatchSplit(node.local_rank, len(node.ranks), node.wait_first)
@@ -70,6 +66,10 @@ class NodeRank(Role):
     def wait_first(self, topic: str, value: Any) -> Any:
         """Returns the JSON-serializable `value` of local rank 0."""
         return self.node.wait_first(topic, value)
+
+    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
+        """Returns the synchronization that passes the leader's corrections to its followers."""
+        return NodeSync(context, reset_optimizers, self.node)
 
     def rank_in(self, group: RankGroup) -> int:
         """Returns the rank of this process. The run identifies a node by its leader's rank."""
@@ -108,20 +108,14 @@ class NodeLeader(NodeRank):
             raise
         return group
 
-    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
-        """Returns the synchronization that distributes corrections to the followers."""
-        return NodeSync(context, reset_optimizers, self.node, self.weights)
-
 
 class NodeFollower(NodeRank):
     """A rank that takes no part in rounds. Its replica holds only a placeholder."""
 
     is_member = False
 
-    def __init__(
-        self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig, weights: NodeWeights
-    ):
-        super().__init__(model, node, config, weights)
+    def __init__(self, model: nn.Module, node: MultiGpuNode, config: AveragingConfig):
+        super().__init__(model, node, config)
         # A replica needs a parameter. On the host, it needs no streams or pinned memory either.
         self.averaged = nn.ParameterDict({"placeholder": torch.zeros(1, device=CPU)})
 
@@ -138,10 +132,6 @@ class NodeFollower(NodeRank):
         """Makes `group` show the leader's members, and whether the node is joining."""
         members, is_joining = self.node.wait_first("members", None)
         group.rendezvous.mirror_leader(members, is_joining)
-
-    def create_sync(self, context: RankContext, reset_optimizers: Callable[[], None]) -> LoopSync:
-        """Returns the synchronization that receives corrections from the leader."""
-        return FollowerSync(context, reset_optimizers, self.node, self.weights)
 
 
 def wait_role(model: nn.Module, config: AveragingConfig) -> Role:
@@ -163,10 +153,9 @@ def wait_node_role(
 ) -> Role:
     """Returns the role of a rank in the node of `process_group`. Collective over `world`."""
     node = MultiGpuNode(module, process_group, world, config.start_timeout_s)
-    weights = NodeWeights(module, process_group)
     if node.local_rank == 0:
-        return NodeLeader(model, node, config, weights)
-    return NodeFollower(model, node, config, weights)
+        return NodeLeader(model, node, config)
+    return NodeFollower(model, node, config)
 
 
 def _is_node(wrapper: Any, config: AveragingConfig) -> bool:

@@ -28,7 +28,6 @@ from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.nodes.local_group import MultiGpuNode
 from lasgd.runtime.nodes.role import LoopSync
-from lasgd.runtime.nodes.weight_copies import NodeWeights
 
 SYNC_PERIOD_S = 0.05
 """The target time between two status exchanges, which keeps the cost of their all-gathers low."""
@@ -40,21 +39,20 @@ REQUESTS = RankRequestFlags.END | RankRequestFlags.FINISH | RankRequestFlags.REC
 
 
 class NodeSync(LoopSync):
-    """The status exchange of a node's leader. Runs on the training thread."""
+    """The status exchange of a node's ranks. Runs on the training thread.
+
+    A follower learns everything about the run from the news of its leader.
+    """
 
     def __init__(
-        self,
-        context: RankContext,
-        reset_optimizers: Callable[[], None],
-        node: MultiGpuNode,
-        weights: NodeWeights,
+        self, context: RankContext, reset_optimizers: Callable[[], None], node: MultiGpuNode
     ):
         super().__init__(context, reset_optimizers)
         # The leader's communicator changes the run state at any time, so the loop sees a copy.
         if context.is_member:
             self.loop_state = copy.deepcopy(context.run_state)
         self._node = node
-        self._weights = weights
+        self._weights = node.weights
         self._replica = context.replica
         self._writes = context.replica.writes
         self._conditions = Conditions(context.group.world_size, context.group.world_size)
@@ -131,7 +129,7 @@ class NodeSync(LoopSync):
         """Distributes the final average, if there is one, and the final state of the run."""
         names = []
         if self._context.run_state.has_final_average:
-            names = [slot.name for slot in self._replica.layout.slots]
+            names = self._replica.layout.slot_names
         names = self._node.wait_first("the end of the run", names)
         self._weights.wait_distributed(self._weights.tensors(names).values())
         self.wait_synchronized()
@@ -144,7 +142,8 @@ class NodeSync(LoopSync):
         requests = counters.requests & REQUESTS
         if self._wants_leave:
             requests |= RankRequestFlags.LEAVING
-        status = [int(requests), self._take_news()]
+        own_news = self._take_news() if self._context.is_member else {}
+        status = [int(requests), own_news]
         statuses = self._node.wait_gathered("a step boundary", status, timeout_s)
         for requests, _ in statuses:
             for flag in RankRequestFlags(requests):
@@ -176,6 +175,9 @@ class NodeSync(LoopSync):
         self._weights.wait_distributed(self._weights.tensors(news["applied"]).values())
         if news["has_recovered"]:
             self._reset_optimizers()
+        if not self._context.is_member:
+            group = self._context.group
+            group.rendezvous.mirror_leader(self.loop_state.members, group.is_joining)
 
     def merge(self) -> None:
         """Applies the pending corrections. A joining leader merges by itself until this call."""
@@ -183,15 +185,3 @@ class NodeSync(LoopSync):
         self._replica.hand_over()
         if self._writes.detector is not None:
             self._writes.detector.accept()
-
-
-class FollowerSync(NodeSync):
-    """Synchronizes a follower, which learns everything about the run from its leader."""
-
-    def _take_news(self) -> dict[str, Any]:
-        return {}
-
-    def _wait_followed(self, news: dict[str, Any]) -> None:
-        super()._wait_followed(news)
-        group = self._context.group
-        group.rendezvous.mirror_leader(self.loop_state.members, group.is_joining)
