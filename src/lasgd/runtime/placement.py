@@ -47,17 +47,11 @@ def begins_on_host(plan: RunPlan) -> bool:
 class Placement(RuntimeComponent):
     """The training thread decides where the averages belong, and the communicator moves them."""
 
-    def __init__(
-        self,
-        plan: RunPlan,
-        replica: Replica,
-        on_moved: Callable[[], None],
-        warn: Callable[[str], None],
-    ):
+    def __init__(self, plan: RunPlan, replica: Replica, on_moved: Callable[[], None]):
         self._plan = plan
         self._replica = replica
         self._on_moved = on_moved
-        self._warn = warn
+        self._warn = plan.warn
         self._device = plan.layout.device
         self._fallback = HostFallback()
         self._wants_device = False

@@ -87,7 +87,7 @@ class RunEnding:
 
     def _warn_of_late_writes(self) -> None:
         if names := self._workers.write_monitor.changed_parameters():
-            self._workers.warn(
+            self._plan.warn(
                 f"{names[0]!r} was written after the final average had begun, which overwrites it. "
                 "Call averaging.finish() before changing the trained weights"
             )
@@ -157,7 +157,7 @@ class RunEnding:
             model = plan.role.averaged
             timeout_s = plan.config.start_timeout_s  # frozen parameters may take long to compare
             if names := wait_equal_buffers(plan.group, model, layout, has_stepped, timeout_s):
-                self._workers.warn(
+                self._plan.warn(
                     f"the buffer {names[0]!r} cannot be averaged, so the ranks have trained with "
                     "different values, and the final model has those of one rank. That is harmless "
                     "for statistics. Fill a constant before lasgd.attach, and give a mask a "

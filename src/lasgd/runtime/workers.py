@@ -78,7 +78,13 @@ class RankWorkers:
         self._create_step_components()
         # Components that are added from here on do nothing at step boundaries.
         self.steps = StepDriver(self.context, tuple(self.components))
-        self._create_monitors()
+        self.metrics_logger = MetricsLogger(
+            self.context.counters,
+            self.stats,
+            samples=lambda: self.context.run_state.samples,
+            warn=plan.warn,
+        )
+        self.components.append(self.metrics_logger)
         if plan.adapts_steps:
             self._create_override()
         self._create_optimizer_probes()
@@ -121,7 +127,7 @@ class RankWorkers:
             plan.group,
             replica,
             run_state,
-            self.warn,
+            plan.warn,
             shared_data,
             plan.role.is_member,
         )
@@ -139,7 +145,7 @@ class RankWorkers:
             self.averager: Averager = CompressingAverager(plan.group, replica, context.run_state)
         else:
             self.averager = Averager(plan.group, replica)
-        self.placement = Placement(plan, replica, self.averager.follow_replica, self.warn)
+        self.placement = Placement(plan, replica, self.averager.follow_replica)
         self.trained_parameters = TrainedParameterMonitor(
             plan.role.model,
             self.optimizers,
@@ -202,16 +208,6 @@ class RankWorkers:
             close_timeout_s=plan.timeout_s,
         )
 
-    def _create_monitors(self) -> None:
-        context = self.context
-        self.metrics_logger = MetricsLogger(
-            context.counters,
-            self.stats,
-            samples=lambda: context.run_state.samples,
-            warn=self.plan.warn,
-        )
-        self.components.append(self.metrics_logger)
-
     def _create_override(self) -> None:
         plan = self.plan
         self.override = override = HyperparameterOverride(
@@ -245,7 +241,7 @@ class RankWorkers:
             self._on_mean = self._drift_correction.add_drift
         elif self.plan.weighting is None and self.plan.can_weight:
             round_format = self.context.run_state.round_format
-            self._on_mean = UnlikeDataWarning(self._replica, round_format, self.warn).add
+            self._on_mean = UnlikeDataWarning(self._replica, round_format, self.plan.warn).add
 
     def _describe_rule(self, conditions: Conditions) -> None:
         """Tells the user what the update rule does under `conditions`, unless that is no news."""
@@ -328,10 +324,6 @@ class RankWorkers:
         self.plan.role.close(reason)
         for component in self.components:
             component.wait_closed(THREAD_TIMEOUT_S)
-
-    def warn(self, message: str) -> None:
-        """Reports a problem that does not end the run. Thread-safe."""
-        self.metrics_logger.warn(message)
 
     def poll(self) -> None:
         """Raises a background thread's failure, and copies any weights that a thread waits for.

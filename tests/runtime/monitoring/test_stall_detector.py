@@ -94,7 +94,7 @@ def test_a_rank_that_is_stuck_is_named_while_the_others_continue(monkeypatch):
         return any(f"It is stalled at {__file__}, line " in note for note in stall_reports(1))
 
     def loop(rank, model, averaging, optimizer):
-        averaging.runtime.metrics_logger.warn = notes[rank].append
+        averaging.runtime.context.peer_stats.stall_detector._warn = notes[rank].append
         while not averaging.finished:
             train_step(model, optimizer, rank)
             if rank == 1 and averaging.runtime.counters.local_steps == 20:
