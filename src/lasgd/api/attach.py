@@ -169,7 +169,7 @@ def _wait_attached(
         workers = wait_workers(replace(arguments, warn=files.warn), role, group, wait_initial)
 
         # 4. Hook into the optimizers.
-        runtime = RankRuntime(workers, has_other_saver=files.is_recorded)
+        runtime = RankRuntime(workers)
         _on_error(cleanup, runtime.close)
         files.bind(runtime)
 
@@ -179,7 +179,7 @@ def _wait_attached(
 
         state_file = os.environ.get(STATE_FILE)
         if state_file and group.is_elastic:  # under `lasgd run`
-            runtime.add_component(LauncherLink(runtime, Path(state_file)))
+            runtime.add_component(LauncherLink(runtime, Path(state_file), files.is_recorded))
         return Averaging(runtime, state)
 
 

@@ -30,7 +30,8 @@ class FallbackSaver:
     rank is preempted. A run with a run folder needs no fallback, because the model is saved there.
     """
 
-    def __init__(self, runtime: RankRuntime):
+    def __init__(self, runtime: RankRuntime, is_recorded: bool):
+        self._is_recorded = is_recorded
         self._leadership = runtime.leadership
         self._run_state = runtime.run_state
         self._rendezvous = runtime.group.rendezvous
@@ -61,7 +62,7 @@ class FallbackSaver:
             )
 
     def _save(self, reason: str) -> None:
-        if self._leadership.has_other_saver:
+        if self._is_recorded:
             return
         logger = logging.getLogger("lasgd")
         name = f"lasgd-model-{time.strftime('%Y%m%d-%H%M%S')}-rank-{self._rank}.safetensors"
@@ -85,11 +86,11 @@ class LauncherLink(RuntimeComponent):
     On SIGTERM or Ctrl-C, the rank leaves the run and exits, unless the script has its own handler.
     """
 
-    def __init__(self, runtime: RankRuntime, state_file: Path):
+    def __init__(self, runtime: RankRuntime, state_file: Path, is_recorded: bool):
         self._runtime = runtime
         self._state_file = state_file
         self._state = ""
-        self._saver = FallbackSaver(runtime)
+        self._saver = FallbackSaver(runtime, is_recorded)
         self._signal = 0  # the stop signal that has arrived, if any
         self._pid = os.getpid()
         announce_process()

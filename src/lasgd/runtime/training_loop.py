@@ -40,15 +40,7 @@ class Leadership:
     lighthouse decides for that rank. See docs/design/0039-leader-and-exit-codes.md.
     """
 
-    def __init__(
-        self,
-        group: RankGroup,
-        run_state: SharedRunState,
-        is_member: bool = True,
-        has_other_saver: bool = False,
-    ):
-        self.has_other_saver = has_other_saver
-        """Whether a recorder saves the final model, even if the leader is lost."""
+    def __init__(self, group: RankGroup, run_state: SharedRunState, is_member: bool = True):
         self.was_asked_at_end = False
         """Whether the script has read `Averaging.is_leader` after training, and so does not depend
         on rank 0."""
@@ -102,11 +94,8 @@ class RankRuntime:
     instead, because this class is not stable.
     """
 
-    def __init__(self, workers: RankWorkers, has_other_saver: bool):
-        """Takes ownership of the `workers`, and hooks into the optimizers.
-
-        `has_other_saver` says whether a recorder saves the final model, even without a leader.
-        """
+    def __init__(self, workers: RankWorkers):
+        """Takes ownership of the `workers`, and hooks into the optimizers."""
         plan = workers.plan
         self.role = plan.role
         self.group = plan.group
@@ -129,9 +118,7 @@ class RankRuntime:
         self.metrics_logger = workers.metrics_logger
         self._hooks = workers.hook_into_optimizers(self._before_step, self._after_step)
 
-        self.leadership = Leadership(
-            plan.group, self.run_state, plan.role.is_member, has_other_saver
-        )
+        self.leadership = Leadership(plan.group, self.run_state, plan.role.is_member)
         self.ending = RunEnding(plan, workers)
         self.mean = MeanModelProvider(plan.role, workers, self.ending)
         self.loop = BatchIterator(
