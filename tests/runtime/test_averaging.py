@@ -174,7 +174,6 @@ def test_the_boundary_does_not_wait_while_the_communicator_holds_the_residual(tw
     with replica.store.lock:
         ranks.step(0)
         assert ranks.models[0].x.item() == 0.0
-    assert replica.deferred_merges == 1
     ranks.step(0)
     assert ranks.models[0].x.item() == 2.0
 

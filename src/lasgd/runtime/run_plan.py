@@ -13,9 +13,11 @@ from lasgd.algorithms.registry import Algorithm, find
 from lasgd.common.rank_state_file import detail_level
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
-from lasgd.core.agreement.end_plan import UNLIMITED_SAMPLES
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.runtime.nodes.role import Role
+
+UNLIMITED_SAMPLES = 10**15
+"""The budget of a run whose end only its program knows."""
 
 
 def _log_rule(description: str) -> None:

@@ -314,7 +314,6 @@ def test_a_merge_finds_the_lock_taken_and_applies_at_the_next_boundary_instead()
     with replica.store.lock:
         ranks.step(0)
         assert vector(ranks.models[0]).item() == 0.0
-        assert replica.deferred_merges == 1
     ranks.step(0)
     assert vector(ranks.models[0]).item() == 1.0
     assert ranks.tallies[0].staleness.max_steps == 2
@@ -526,4 +525,3 @@ def test_an_adopted_average_is_applied_bit_for_bit_and_the_next_snapshot_is_of_t
     with torch.no_grad():
         model.x += 1  # a local step
     assert torch.equal(replica.snapshot(fragment).values, model.x)
-    assert replica.deferred_merges == 0

@@ -19,9 +19,6 @@ from lasgd.core.status.header import RankStatusField, has_health, has_mean, is_r
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankRequestFlags
 
-UNLIMITED_SAMPLES = 10**15
-"""The budget of a run whose end only its program knows."""
-
 
 @dataclass(frozen=True)
 class RunBudget:
@@ -35,11 +32,6 @@ class RunBudget:
             raise ConfigurationError(
                 "the budget is either a number of samples or one of seconds; give one of the two"
             )
-
-    @property
-    def is_unlimited(self) -> bool:
-        """Whether only the program knows when the run ends."""
-        return self.samples == UNLIMITED_SAMPLES
 
     def used(self, samples: int, elapsed_s: float) -> float:
         """Returns the fraction of the budget that has been used, which may exceed 1."""

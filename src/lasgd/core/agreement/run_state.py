@@ -324,8 +324,6 @@ class SharedRunState:
     @property
     def expected_samples(self) -> int:
         """The total samples of the run, extrapolated for a time budget; 0 while it is unknown."""
-        if self.budget.is_unlimited:
-            return 0
         if self.budget.samples is not None:
             return self.budget.samples
         if not self.progress:

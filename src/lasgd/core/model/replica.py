@@ -113,9 +113,6 @@ class Replica:
         self.counters = counters
         self.hooks = hooks
         self.sends_from_device = sends_from_device
-        self.deferred_merges = 0
-        """The number of merges that were postponed because the communicator held the lock."""
-
         self.fences = create_fences(layout.device, averages_on_host)
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
         self.recovery = Recovery(self.store, hooks)
@@ -365,7 +362,6 @@ class Replica:
         if not any(entry.is_pending for entry in store.states):
             return
         if not store.lock.acquire(blocking=False):
-            self.deferred_merges += 1
             return
         try:
             self.writes.collect()

@@ -278,31 +278,29 @@ class FlatLayout:
 
     def _create_slots(self, parameters: list[_ModelTensor]) -> tuple[TensorSlot, ...]:
         """Assigns consecutive offsets to the `parameters` and then to the buffers."""
-        runs = [
-            (section, list(tensors))
-            for section, tensors in itertools.groupby(parameters, self._section_of)
-        ]
+        tensors = [(self._section_of(parameter), parameter) for parameter in parameters]
+        tensors += [(Section.BUFFER, buffer) for buffer in self._buffers]
+
         slots = []
         offset = 0
-        for section, tensors in [*runs, (Section.BUFFER, self._buffers)]:
-            for name, owner, key, tensor in tensors:
-                values = real_view(tensor)
-                # A buffer keeps its place in a later layout, even if it has been resized since.
-                shape = self._initial_shapes.setdefault(name, values.shape)
-                slot = TensorSlot(
-                    name=name,
-                    owner=owner,
-                    key=key,
-                    section=section,
-                    begin=offset,
-                    end=offset + shape.numel(),
-                    shape=shape,
-                    dtype=values.dtype,
-                    device=values.device,
-                    is_contiguous=values.is_contiguous(),
-                )
-                slots.append(slot)
-                offset = slot.end
+        for section, (name, owner, key, tensor) in tensors:
+            values = real_view(tensor)
+            # A buffer keeps its place in a later layout, even if it has been resized since.
+            shape = self._initial_shapes.setdefault(name, values.shape)
+            slot = TensorSlot(
+                name=name,
+                owner=owner,
+                key=key,
+                section=section,
+                begin=offset,
+                end=offset + shape.numel(),
+                shape=shape,
+                dtype=values.dtype,
+                device=values.device,
+                is_contiguous=values.is_contiguous(),
+            )
+            slots.append(slot)
+            offset = slot.end
         return tuple(slots)
 
     def _section_of(self, parameter: _ModelTensor) -> Section:
