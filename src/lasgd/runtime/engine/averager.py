@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -35,8 +35,6 @@ from lasgd.core.collectives.requests import (
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.header import RankStatusField, check_header
 from lasgd.core.tensors.stream_fences import StagingBuffer
-
-T = TypeVar("T")
 
 MAX_SEGMENTS = 8
 PIPELINED_SEGMENT_BYTES = 2**17
@@ -138,8 +136,7 @@ class CompressingAverager(Averager):
         if sent.purpose is RoundPurpose.STATUS:  # it has no weights, so the latest mean stays
             return super().wait_mean(request, header, timeout_s)
 
-        is_ordinary = sent.purpose is RoundPurpose.ORDINARY and not request.exact
-        if codec is not None and is_ordinary and sent.values.numel():
+        if codec is not None and not request.exact and sent.values.numel():
             return self._wait_compressed(codec, sent, header, timeout_s)
         self._all_reduce.free_buffers()
         return super().wait_mean(request, header, timeout_s)
@@ -236,10 +233,10 @@ class CompressingAverager(Averager):
         self._abort_on_error(encoded.check_gathered)
         return arrived_s
 
-    def _abort_on_error(self, check: Callable[[], T]) -> T:
+    def _abort_on_error(self, check: Callable[[], object]) -> None:
         """Calls a function that validates received rows, and ends the generation if it raises."""
         try:
-            return check()
+            check()
         except PeerError as error:
             # An elastic run continues, and would not report the error otherwise.
             where = f"rank {self._group.rank}: round {self._run_state.round + 1}"
@@ -273,7 +270,7 @@ class CompressingAverager(Averager):
         total = torch.cat([own[:0], *changed_blocks])  # `cat` rejects an empty list
         total.mul_(sent.weight)
         if changed:
-            placeholder = _placeholder_header(header)
+            placeholder = header.new_zeros(len(header), 1)  # `header` has been summed already
             _, arrived_s = self._group.wait_all_reduce(placeholder, total, timeout_s)
 
         def write(target: Tensor) -> None:
@@ -335,8 +332,3 @@ def _crc32(values: Tensor) -> int:
     for part in values.split(tile_size(values)):
         checksum = zlib.crc32(part.cpu().numpy().data, checksum)
     return checksum
-
-
-def _placeholder_header(header: Tensor) -> Tensor:
-    """Returns a minimal header for a further collective of a round that has summed `header`."""
-    return header.new_zeros(len(header), 1)

@@ -241,11 +241,7 @@ class BlockingRounds(RuntimeComponent):
 
     def wait_requests(self) -> Iterator[AllReduceMean]:
         """Yields each submitted all-reduce, until `finish` is called. Pass each one to `answer`."""
-        while True:
-            submitted = self._wait_submitted()
-            if submitted is None:
-                return
-            yield submitted
+        return iter(self._wait_submitted, None)
 
     def answer(self, submitted: AllReduceMean) -> None:
         """Runs a submitted all-reduce, and passes its result to the training thread."""

@@ -31,20 +31,12 @@ runtime/workers.py lists them:
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from enum import Enum
 from typing import Any
 
 from lasgd.common.errors import ConfigurationError, InternalError
 from lasgd.core.collectives.requests import Answer, ComputeGradient, Request, StepOptimizer
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RuntimeComponent
-
-
-class _NoRequest(Enum):
-    """The states in which the coroutine is not suspended at a request."""
-
-    NOT_STARTED = "`start` has not been called"
-    RETURNED = "the algorithm has ended"
 
 
 class StepDriver:
@@ -67,13 +59,10 @@ class StepDriver:
                 self._handlers.setdefault(request_type, handler)
 
         self._coroutine = context.algorithm.compute(context.replica, context.run_state)
-        # NOT_STARTED, then ComputeGradient and StepOptimizer in turn, and finally RETURNED.
-        self._request: Request | _NoRequest = _NoRequest.NOT_STARTED
-
-    @property
-    def has_ended(self) -> bool:
+        # ComputeGradient and StepOptimizer in turn, from `start` until the coroutine returns.
+        self._request: Request | None = None
+        self.has_ended = False
         """Whether the algorithm's coroutine has returned."""
-        return self._request is _NoRequest.RETURNED
 
     def start(self) -> None:
         """Runs the algorithm up to its first request for a gradient."""
@@ -138,7 +127,8 @@ class StepDriver:
                 answer = self._handle(request)
                 request = self._coroutine.send(answer)
         except StopIteration:
-            request = _NoRequest.RETURNED
+            request = None
+            self.has_ended = True
             for component in self._components:
                 component.finish()
         self._request = request

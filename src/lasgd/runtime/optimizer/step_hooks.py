@@ -55,7 +55,7 @@ class OptimizerHooks:
         writes: WriteObserver,
         expects_backward: Callable[[], bool] = lambda: False,
     ):
-        """Registers the hooks.
+        """Registers the hooks on `optimizers`, which have passed `check_optimizers`.
 
         With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError.
 
@@ -64,7 +64,6 @@ class OptimizerHooks:
         stepped, that optimizer counts as the first of its iteration. This happens at most once per
         local step.
         """
-        check_optimizers(optimizers)
         self._optimizers = optimizers
         self._before = before
         self._after = after
