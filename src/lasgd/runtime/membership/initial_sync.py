@@ -19,6 +19,7 @@ from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.tensors.flat_layout import (
     FlatLayout,
     Section,
+    TensorSlot,
     check_not_expanded,
     describe_tensor,
     memory_key,
@@ -48,9 +49,9 @@ def wait_initial_sync(
     model: nn.Module,
     layout: FlatLayout,
     timeout_s: float,
-    has_checkpoint: bool = False,
-    wait_checkpoint: Callable[[], None] = lambda: None,
-    repeat_previous: Callable[[], object] = lambda: None,
+    has_checkpoint: bool,
+    wait_checkpoint: Callable[[], None],
+    repeat_previous: Callable[[], object],
 ) -> dict[int, int]:
     """Compares settings and models, and gives every rank the lowest rank's tensors.
 
@@ -63,7 +64,7 @@ def wait_initial_sync(
     Returns each rank's `batch_size`. Raises the same ConfigurationError on all ranks if they
     disagree, and PeerError if a rank is missing.
     """
-    others = _named_not_averaged(model, layout)
+    others = _state_without(model, layout, layout.slots)
     not_averaged = [describe_tensor(name, tensor) for name, tensor in others.items()]
     details = zlib.compress(_encode([batch_size, settings, layout.describe(), not_averaged]))
     tensors = unique_state(model, layout.local).values()
@@ -121,15 +122,16 @@ def sent_to_joining_ranks(model: nn.Module, layout: FlatLayout) -> list[Tensor]:
     """Returns the frozen parameters and all buffers, which a rank receives before it joins."""
     # Averaged buffers are included, because the mean lacks those that have been resized.
     slots = [slot for slot in layout.slots if slot.section is not Section.BUFFER]
-    averaged_parameters = {memory_key(slot.tensor()) for slot in slots}
-    state = unique_state(model, layout.local)
-    return [tensor for tensor in state.values() if memory_key(tensor) not in averaged_parameters]
+    return list(_state_without(model, layout, slots).values())
 
 
-def _named_not_averaged(model: nn.Module, layout: FlatLayout) -> dict[str, Tensor]:
-    averaged = {memory_key(slot.tensor()) for slot in layout.slots}
+def _state_without(
+    model: nn.Module, layout: FlatLayout, slots: Sequence[TensorSlot]
+) -> dict[str, Tensor]:
+    """Returns the model's tensors by name, except the local ones and those of `slots`."""
+    excluded = {memory_key(slot.tensor()) for slot in slots}
     state = unique_state(model, layout.local)
-    return {name: tensor for name, tensor in state.items() if memory_key(tensor) not in averaged}
+    return {name: tensor for name, tensor in state.items() if memory_key(tensor) not in excluded}
 
 
 def check_writable(model: nn.Module) -> None:
