@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from lasgd.common.errors import format_ranks
 from lasgd.common.torch_distributed import count_default_collectives
@@ -23,19 +22,6 @@ from lasgd.core.status.rank_counters import RankCounters
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.optimizer.step_hooks import CopySafeHook
 from lasgd.runtime.run_plan import RunPlan
-
-
-def register_input_hook(model: nn.Module, observe: Callable[[Any], object]) -> RemovableHandle:
-    """Calls `observe((args, kwargs))` before each training forward pass of `model`."""
-
-    def hook(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        if torch.compiler.is_compiling():  # torch.compile would trace `observe`
-            return
-        # Ranks may well evaluate on the same data.
-        if module.training and torch.is_grad_enabled():
-            observe((args, kwargs))
-
-    return model.register_forward_pre_hook(CopySafeHook(hook), with_kwargs=True)
 
 
 def batch_tensors(batch: Any) -> Iterator[Tensor]:
@@ -204,7 +190,8 @@ class DuplicateBatchDetector:
         self._begin = begin
         self._is_compared = False
         self._needs_batch = True
-        self._handle = register_input_hook(model, self._observe_inputs)
+        hook = CopySafeHook(self._observe_inputs)
+        self._handle = model.register_forward_pre_hook(hook, with_kwargs=True)
 
     def observe(self, batch: Any) -> None:
         """Hashes `batch` if it is the first one, and ignores later batches."""
@@ -238,8 +225,12 @@ class DuplicateBatchDetector:
         self._needs_batch = False
         self._handle.remove()
 
-    def _observe_inputs(self, inputs: Any) -> None:
-        if self._needs_batch:
+    def _observe_inputs(self, module: nn.Module, *inputs: Any) -> None:
+        if torch.compiler.is_compiling():  # torch.compile would trace `observe`
+            return
+        # Ranks may well evaluate on the same data.
+        is_training = module.training and torch.is_grad_enabled()
+        if is_training and self._needs_batch:
             self.observe(inputs)
             self.close()
             self._begin()
