@@ -16,7 +16,6 @@ from lasgd.core.agreement.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 from lasgd.core.tensors.flat_layout import memory_key
 from lasgd.core.update_rule.latest_mean import LatestMean
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
-from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.run_ending import RunEnding
 from lasgd.runtime.workers import RankWorkers
 
@@ -28,9 +27,9 @@ class MeanModelProvider:
     later rounds must be able to update the tensors in place.
     """
 
-    def __init__(self, role: Role, workers: RankWorkers, ending: RunEnding):
-        self._role = role
-        self._model = role.module
+    def __init__(self, workers: RankWorkers, ending: RunEnding):
+        self._role = workers.plan.role
+        self._model = self._role.module
         self._sync = workers.sync
         self._poll = workers.poll
         self._communicator = workers.communicator

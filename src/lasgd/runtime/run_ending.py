@@ -10,7 +10,6 @@ from lasgd.core.agreement.run_state import EndReason
 from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.membership.final_rounds import wait_equal_buffers
-from lasgd.runtime.run_plan import RunPlan
 from lasgd.runtime.workers import RankWorkers
 
 WARN_AFTER_IDLE_STEPS = 10
@@ -24,13 +23,13 @@ LOOP_ADVICE = (
 class RunEnding:
     """Finishes the run on one rank. Only the training thread calls its methods."""
 
-    def __init__(self, plan: RunPlan, workers: RankWorkers):
+    def __init__(self, workers: RankWorkers):
         self.has_finished = False
         """Whether the run has ended, and the model holds the final average if there is one."""
         self.has_warned_of_idling = False
-        self._plan = plan
+        self._plan = workers.plan
         self._workers = workers
-        self._algorithm = plan.algorithm
+        self._algorithm = workers.plan.algorithm
         self._communicator = workers.communicator
         self._loop_state = workers.sync.loop_state
         self._lifecycle = workers.context.lifecycle

@@ -119,8 +119,8 @@ class RankRuntime:
         self._hooks = workers.hook_into_optimizers(self._before_step, self._after_step)
 
         self.leadership = Leadership(plan.group, self.run_state, plan.role.is_member)
-        self.ending = RunEnding(plan, workers)
-        self.mean = MeanModelProvider(plan.role, workers, self.ending)
+        self.ending = RunEnding(workers)
+        self.mean = MeanModelProvider(workers, self.ending)
         self.loop = BatchIterator(
             self.loop_state,
             self.counters,

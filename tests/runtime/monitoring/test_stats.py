@@ -107,13 +107,13 @@ def test_speeds_are_those_of_the_latest_seconds(monkeypatch):
         peer_stats.update(header(*ranks))
     assert (
         10
-        <= peer_stats.latest[0, RankStatusField.ELAPSED_S]
+        <= peer_stats.headers.latest[0, RankStatusField.ELAPSED_S]
         - peer_stats.headers[1][0, RankStatusField.ELAPSED_S]
         <= 20
     )
     speeds = [
         module._speed(earlier, latest, RankStatusField.LOCAL_STEPS)
-        for earlier, latest in zip(peer_stats.headers[1], peer_stats.latest, strict=True)
+        for earlier, latest in zip(peer_stats.headers[1], peer_stats.headers.latest, strict=True)
     ]
     assert speeds == [5.0, 1.0]
 

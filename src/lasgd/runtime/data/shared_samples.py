@@ -211,15 +211,15 @@ class SharedData:
         run_state: SharedRunState,
         counters: RankCounters,
         batch_sizes: Mapping[int, int],
-        split: BatchSplit | None = None,
-        has_begun: Callable[[], bool] = lambda: False,
+        split: BatchSplit,
+        has_begun: Callable[[], bool],
     ):
         """`batch_sizes` has the samples per optimizer step of each initial member.
 
         `has_begun` returns whether the first round may have started, after which it is too late to
         create a schedule.
         """
-        self._split = split or BatchSplit()
+        self._split = split
         self._has_begun = has_begun
         self.cursor: SampleCursor | None = None
         """None until the first loader is bound. The communicator reads it for its reports."""

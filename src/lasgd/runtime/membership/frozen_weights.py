@@ -181,7 +181,7 @@ class FrozenWeightServer(BackgroundComponent):
             thread.join(self._close_timeout_s)
 
     def _serve(self, pair: RankGroup, messenger: Messenger, name: str) -> None:
-        round_s = float(self._peer_stats.latest[:, RankStatusField.ROUND_S].min())
+        round_s = float(self._peer_stats.headers.latest[:, RankStatusField.ROUND_S].min())
         # A round passes the link's queue twice, so the transfer prolongs it by at most a half.
         messenger.limit_queueing(name, max(MIN_QUEUEING_S, round_s / 4))
         with contextlib.suppress(LasgdError):  # the joining rank retries or reports the error

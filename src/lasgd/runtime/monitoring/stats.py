@@ -174,11 +174,6 @@ class RankStatusHistory:
         self._window_starts.append((time.perf_counter(), table))
         self.headers = StatusHeaders(members, table, table)
 
-    @property
-    def latest(self) -> np.ndarray:
-        """The status table of the latest round, with one row per member."""
-        return self.headers.latest
-
     def update(self, header: Tensor) -> None:
         """Stores a copy of a round's status table, and checks it for stalls."""
         members = self.headers.members

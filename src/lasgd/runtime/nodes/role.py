@@ -90,7 +90,7 @@ class Role:
     """Whether this rank takes part in rounds."""
     is_alone = True
     """Whether the rank may change its model, its layout and its gradients without other ranks."""
-    batch_split: BatchSplit | None = None
+    batch_split = BatchSplit()
     """How the ranks of a node divide the batches that they draw as one member."""
 
     def __init__(self, model: nn.Module):

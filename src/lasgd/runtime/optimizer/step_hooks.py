@@ -53,7 +53,7 @@ class OptimizerHooks:
         after: Callable[[int], None],
         averages_gradients: bool,
         writes: WriteObserver,
-        expects_backward: Callable[[], bool] = lambda: False,
+        expects_backward: Callable[[], bool],
     ):
         """Registers the hooks on `optimizers`, which have passed `check_optimizers`.
 
