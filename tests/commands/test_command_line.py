@@ -384,6 +384,16 @@ def test_help_puts_every_option_in_a_section_with_the_common_ones_first(capsys, 
     assert text.index("─ Common options") < text.index("│ --batch-size") < text.index("─ Optimizer")
 
 
+@pytest.mark.parametrize(
+    ("command", "words"),
+    [("run", "until it has not been used for a week"), ("train", "torchrun's world size")],
+)
+def test_help_ignores_the_line_breaks_of_docstrings(capsys, monkeypatch, command, words):
+    monkeypatch.setenv("COLUMNS", "300")
+    assert main([command, "--help"]) == 0
+    assert words in capsys.readouterr().out
+
+
 def test_help_names_every_algorithm():
     text = TrainSettings.model_fields["algorithm"].description or ""
     assert sorted(re.findall(r"\w+", text.partition(":")[2].partition("(")[0])) == sorted(

@@ -12,7 +12,9 @@ import sys
 from collections.abc import Sequence
 
 from cyclopts import App, CycloptsError, Parameter, UnusedCliTokensError
+from cyclopts.help import DefaultFormatter, HelpPanel, InlineText
 from pydantic import ValidationError
+from rich.console import Console, ConsoleOptions
 from rich.text import Text
 
 from lasgd.commands import (
@@ -47,11 +49,25 @@ Parameter(
 for _model in (TrainSettings, SimulationSettings, compare.CommonRunSettings):
     assign_help_groups(_model)
 
+
+class _ReflowingFormatter(DefaultFormatter):
+    """Prints the help of an option without the line breaks and indents of its docstring."""
+
+    def __call__(self, console: Console, options: ConsoleOptions, panel: HelpPanel) -> None:
+        for entry in panel.entries:
+            description = entry.description
+            if isinstance(description, InlineText):
+                words = str(description.primary_renderable).split()
+                description.primary_renderable = Text(" ".join(words))
+        super().__call__(console, options, panel)
+
+
 app = App(
     name="lasgd",
     help="Train one PyTorch model on many unequal machines without any of them ever waiting.",
     version=__version__,
     help_format="plaintext",
+    help_formatter=_ReflowingFormatter(),
     default_parameter=Parameter(negative=()),
 )
 app.command(run.run, help=run.HELP, usage=run.USAGE, sort_key=-1)
