@@ -50,7 +50,7 @@ def start_pair(
         lasgd = wine.command("lasgd") if system == "Windows" else [sys.executable, "-m", "lasgd"]
         options = ["--join=../invitation"]
         if index == 0:
-            options = ["--machines=2", "--host=127.0.0.1", "--port=0"]
+            options = ["--machines=2", "--bind=127.0.0.1", "--port=0"]
             options.append("--invitation-file=../invitation")
         machines.append(cluster.start(directory.name, [*lasgd, "run", *options, *program]))
         machines[0].wait_until((folder / "invitation").exists)

@@ -50,7 +50,7 @@ def machine(monkeypatch, tmp_path):
 
 
 def host(**options) -> Lighthouse:
-    return Lighthouse(LighthouseOptions(**{"host": "127.0.0.1", "port": 0} | options), "join {}")
+    return Lighthouse(LighthouseOptions(**{"bind": "127.0.0.1", "port": 0} | options), "join {}")
 
 
 def stored(tmp_path) -> Invitation:
@@ -138,7 +138,7 @@ def test_an_invitation_expires_when_it_has_not_been_used_for_a_week(tmp_path, ag
 
 def test_a_run_of_more_than_a_week_keeps_its_invitation_valid(tmp_path):
     file = tmp_path / "file"
-    listener = Listener(LighthouseOptions(host="127.0.0.1", port=0), file, "")
+    listener = Listener(LighthouseOptions(bind="127.0.0.1", port=0), file, "")
     with listener.serve([]):
         os.utime(file, (0, 0))
         listener.tick(time.perf_counter() + 2 * TOUCH_INTERVAL_S)
@@ -181,7 +181,8 @@ def test_every_truncation_and_every_changed_character_is_noticed():
         ("run", "the command is missing"),
         ("run --ranks 0 train.py", "at least 1"),
         ("run --machines 2 --address http://x train.py", "HOST or HOST:PORT"),
-        ("run --machines 2 --host 192.0.2.1 train.py", "Check --host"),
+        ("run --machines 2 --bind 192.0.2.1 train.py", "Check --bind"),
+        ("run --machines 2 --host=192.0.2.1 train.py", "Check --bind"),  # its earlier name
         ("run --machines 2 --invitation-file train.py train.py", "another --invitation-file"),
         ("run --timeout 1 train.py", "a number of seconds from 5 on"),
         ("run --hosts a,,b train.py", "names with commas"),
@@ -234,7 +235,7 @@ def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has
 ):
     monkeypatch.setattr("lasgd.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999)
     monkeypatch.setattr("lasgd.launcher.control.machine_registry.PROTOCOL_VERSION", 999)
-    options_of_host = LighthouseOptions(host="127.0.0.1", port=0)
+    options_of_host = LighthouseOptions(bind="127.0.0.1", port=0)
     with Lighthouse(options_of_host, "") as lighthouse:
         monkeypatch.setenv("LASGD_INVITATION", lighthouse.local.encode())
         assert "has version 999 of the lasgd protocol, but this machine has" in refusal(

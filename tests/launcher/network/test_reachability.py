@@ -54,7 +54,7 @@ def test_a_first_machine_behind_the_nat_of_wsl2_warns_and_says_so_in_its_invitat
     monkeypatch.setattr(platform, "release", lambda: "6.6.87.2-microsoft-standard-WSL2")
     monkeypatch.setattr(socket, "if_nameindex", lambda: [(1, "lo"), (2, interface)])
     file = tmp_path / "invitation"
-    options = LighthouseOptions(host="127.0.0.1", port=0, address=address, invitation_file=file)
+    options = LighthouseOptions(bind="127.0.0.1", port=0, address=address, invitation_file=file)
     with Lighthouse(options, "join {}"):
         assert Invitation.read(str(file)).system == system
     assert ("behind the NAT of WSL2" in capsys.readouterr().err) == (system == "wsl_nat")

@@ -46,7 +46,7 @@ class LighthouseOptions:
     """Number of machines to wait for before training starts."""
     address: str | None = None
     """HOST[:PORT] at which other machines reach this one, through a port mapping or `ssh -R`."""
-    host: str | None = None
+    bind: str | None = None
     """Local address to listen on. Default: the default route's address, or all with --address."""
     port: int = 29600
     """TCP port to listen on. It is the only port that other machines must be able to reach."""
@@ -183,8 +183,8 @@ def _listen(
 ) -> tuple[socket.socket, str, int]:
     """Returns a listening socket, and the host and port at which this machine reaches it."""
     default_host = default_address()
-    if options.host:
-        host = options.host
+    if options.bind:
+        host = options.bind
     elif ":" in announced_host:  # an IPv6 address
         host = "::"
     elif options.address:  # a port mapping or a tunnel may lead to any local address
@@ -200,7 +200,7 @@ def _listen(
             remedy = "Choose another --port, or join the run that uses it"
         else:
             cause = str(error).rstrip(".")
-            remedy = "Check --host and --port"
+            remedy = "Check --bind and --port"
         raise ConfigurationError(
             f"this machine cannot listen on port {port} of {host}: {cause}. {remedy}"
         ) from error

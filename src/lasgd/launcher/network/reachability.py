@@ -86,7 +86,7 @@ def _find_cause(error: Exception, address: str, system: str) -> tuple[str, str]:
         return (
             "that is a loopback address, which leads to this machine itself",
             "Check that the run is still going on here, or else connect the first machine to the "
-            "network and start it without --host",
+            "network and start it without --bind",
         )
     if isinstance(error, PermissionError):
         return (
@@ -109,7 +109,7 @@ def _find_cause(error: Exception, address: str, system: str) -> tuple[str, str]:
         return (
             f"that private address is outside the networks of this machine ({own or 'none'})",
             "Connect both machines to one network, and avoid guest Wi-Fi. If the first machine has "
-            "several addresses, choose one with --host there. If it is behind NAT, give it "
+            "several addresses, choose one with --bind there. If it is behind NAT, give it "
             f"--address. If a router connects the networks, {open_port}",
         )
     return _explain_silence(error, open_port)
