@@ -8,15 +8,6 @@ import struct
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
-from typing import Protocol
-
-
-class ComputeModel(Protocol):
-    """The interface through which the simulator gets the duration of each rank's local steps."""
-
-    def durations(self, rank: int) -> Iterator[float]:
-        """Returns a new infinite iterator over the rank's step times in seconds."""
-        ...
 
 
 @dataclass(frozen=True)

@@ -33,13 +33,12 @@ class InMemoryAllReduce:
 
     def __init__(self, ranks: Sequence[SimulatedRank], run_state: SharedRunState):
         self._run_state = run_state
-        self._members = run_state.members
         # Each rank's compression state. It is empty without compression.
         self._by_rank: list[CompressedAllReduce] = []
         if run_state.round_format.may_compress:
             initial = ranks[0].replica.parameters()  # all ranks start with rank 0's values
             self._by_rank = [
-                CompressedAllReduce(rank, self._members, initial.clone())
+                CompressedAllReduce(rank, run_state.members, initial.clone())
                 for rank in range(len(ranks))
             ]
 
@@ -47,7 +46,7 @@ class InMemoryAllReduce:
         """Returns the size of the request's tensor on the network, after any compression."""
         values = request.sent.values
         codec = self._run_state.codec
-        n = len(self._members)
+        n = self._run_state.world_size
         if request.exact and self._run_state.end_plan.uses_latest_mean:
             # The final average is the latest mean, which every rank already has.
             return 0
@@ -76,10 +75,10 @@ class InMemoryAllReduce:
             return self._compressed_mean(codec, contributions, header, is_final=first.exact)
 
         mean = _exact_mean(contributions)
-        if self._by_rank and not first.exact and purpose is not RoundPurpose.STATUS:
+        if not first.exact and purpose is RoundPurpose.ORDINARY:
             # Compressed rounds send differences from the latest mean, so it must stay current.
-            for rank in self._members:
-                self._by_rank[rank].latest[first.sent.begin :][: len(mean)].copy_(mean)
+            for all_reduce in self._by_rank:
+                all_reduce.latest[first.sent.begin :][: len(mean)].copy_(mean)
         return AllReduceResult(mean, header)
 
     def _compressed_mean(
@@ -87,7 +86,6 @@ class InMemoryAllReduce:
     ) -> AllReduceResult:
         """Runs a compressed round for all members. Its values are a view of the latest mean."""
         first = contributions[0]
-        all_reduces = [self._by_rank[rank] for rank in self._members]
         size = first.values.numel()
         # The buffers are at the end of the fragment. Sparse rounds average them exactly.
         encoded = size
@@ -98,25 +96,18 @@ class InMemoryAllReduce:
         add_update = None
         if encoded and not is_final:
             inputs = [replace(sent, values=sent.values[:encoded]) for sent in contributions]
-            add_update = self._exchange_encoded(codec, all_reduces, inputs).add_update
+            add_update = self._exchange_encoded(codec, inputs).add_update
         end = first.begin + size
-        for all_reduce in all_reduces:
+        for all_reduce in self._by_rank:
             all_reduce.latest[first.begin + encoded : end].copy_(buffer_mean)
-        mean = all_reduces[0].latest[first.begin : end]
+        mean = self._by_rank[0].latest[first.begin : end]
         return AllReduceResult(mean, header, codec.name == "sparse", add_update=add_update)
 
-    def _exchange_encoded(
-        self,
-        codec: Codec,
-        all_reduces: Sequence[CompressedAllReduce],
-        inputs: Sequence[AllReduceInput],
-    ) -> CompressedRound:
+    def _exchange_encoded(self, codec: Codec, inputs: Sequence[AllReduceInput]) -> CompressedRound:
         """Runs a round with copies in place of messages, and returns the first member's part."""
         owners = self._run_state.round_format.owners
-        if len(owners) != len(all_reduces):
-            owners = [True] * len(all_reduces)
         rounds = []
-        for all_reduce, sent in zip(all_reduces, inputs, strict=True):
+        for all_reduce, sent in zip(self._by_rank, inputs, strict=True):
             rounds.append(all_reduce.encode(codec, sent, owners))
         rows = [each.rows(each.blocks) for each in rounds]
 

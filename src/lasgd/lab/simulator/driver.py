@@ -122,7 +122,6 @@ class SimulatedCluster:
         self._all_reduce = InMemoryAllReduce(ranks, run_state)
         # The coroutines that have joined the next all-reduce, by rank.
         self._joined: dict[int, RankCoroutine] = {}
-        self._all_reduce_bytes_sent = 0  # per rank
         self._first_bucket_s = 0.0  # when the slowest rank had filled its first gradient bucket
         self._header = torch.zeros(len(ranks), len(RankStatusField), dtype=torch.float64)
         self._header_bytes = len(ranks) * STATUS_ROW_BYTES
@@ -139,7 +138,6 @@ class SimulatedCluster:
         self._check_deadlock()
         for rank in self.ranks:
             rank.replica.final.apply()
-            rank.bytes_sent += self._all_reduce_bytes_sent
         # These attributes form reference cycles with the cluster, which would keep all replicas
         # alive until the next garbage collection.
         self._compute = []
@@ -386,8 +384,9 @@ class SimulatedCluster:
         if request.exact and self.ended_s is not None:
             self.average_s = now_s - self.ended_s
         n_bytes = self._all_reduce.wire_bytes(request) + self._header_bytes
-        self._all_reduce_bytes_sent += ring_bytes_sent(n_bytes, len(joined))
+        bytes_sent = ring_bytes_sent(n_bytes, len(joined))
         for coroutine in joined:
+            coroutine.rank.bytes_sent += bytes_sent
             coroutine.arrived_s = now_s
             coroutine.round_s = now_s - coroutine.joined_s
             if coroutine.record is not None:

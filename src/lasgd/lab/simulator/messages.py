@@ -57,9 +57,7 @@ class SimulatedConnections:
 
     def _transmit(self, connection: tuple[int, int]) -> None:
         """Starts transmitting the first message in the queue of `connection`."""
-        weight = 1.0
-        if self._weight_sigma:
-            weight = self._rng.lognormvariate(0.0, self._weight_sigma)
+        weight = self._rng.lognormvariate(0.0, self._weight_sigma)
         n_bytes, _ = self._queues[connection][0]
         flow = self._flows.start(self._clock.now_s, *connection, n_bytes, weight)
         self._connection_of_flow[flow] = connection
@@ -145,12 +143,10 @@ class P2PRequestHandler:
         Without such a message, it returns PENDING, or `StopResponse` if the request waits only
         until the end of the run and the run has ended.
         """
-        inbox = receiver.inbox
-        if inbox:
-            for index, message in enumerate(inbox):
-                if request.peer in (None, message.source):
-                    del inbox[index]
-                    return message
+        for index, message in enumerate(receiver.inbox):
+            if request.peer in (None, message.source):
+                del receiver.inbox[index]
+                return message
         if request.until_end and receiver.run_state.end is not None:
             return StopResponse()
         receiver.pending_receive = request
@@ -201,8 +197,6 @@ class P2PRequestHandler:
         receive = receiver.pending_receive
         is_awaited = receive is not None and receive.peer in (None, message.source)
         if not is_awaited:
-            if receiver.inbox is None:
-                receiver.inbox = deque()
             receiver.inbox.append(message)
             return
         receiver.pending_receive = None

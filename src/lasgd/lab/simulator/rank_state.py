@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from lasgd.core.agreement.run_state import SharedRunState
@@ -101,7 +101,7 @@ class RankCoroutine:
     round_s: float = 0.0
     is_round_typical: bool = False
     # Point-to-point messages
-    inbox: deque[ReceivedMessage] | None = None
+    inbox: deque[ReceivedMessage] = field(default_factory=deque)
     pending_receive: Receive | None = None
     next_exchange: ScheduledCall | None = None
     exchange_start_s: float | None = None  # of the latest exchange

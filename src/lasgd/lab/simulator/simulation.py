@@ -30,7 +30,7 @@ from lasgd.core.model.hooks import ReplicaHooks
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.health import WARM_UP_STEPS
 from lasgd.core.status.rank_counters import RankCounters
-from lasgd.emulation.cluster.compute_models import ComputeModel, StepTimes
+from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, NO_OVERLAP, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
@@ -57,7 +57,7 @@ class SimulationConfig:
 
     algorithm: Algorithm
     ranks: int
-    compute: ComputeModel
+    compute: StepTimes
     network: NetworkModel
     vector: ModelSize
     """The size of the parameters or gradients that are averaged."""
@@ -112,10 +112,8 @@ def build_cluster(
     compute = simulation.compute
     ranks = []
     for index, (replica, work) in enumerate(zip(replicas, works, strict=True)):
-        rank = SimulatedRank(replica, compute.durations(index), work)
-        if isinstance(compute, StepTimes):
-            rank.stall_s = partial(compute.stalled_s, index)
-        ranks.append(rank)
+        stall_s = partial(compute.stalled_s, index)
+        ranks.append(SimulatedRank(replica, compute.durations(index), work, stall_s))
 
     def all_reduce_s(n_bytes: int, header_bytes: int) -> float:
         return network.all_reduce_s(n_bytes + header_bytes)
