@@ -8,13 +8,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.core.agreement.run_state import EndReason
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
 from lasgd.lab.simulator.simulation import (
     SimulationConfig,
     adapt_optimizers,
     build_cluster,
-    optimizer_hooks,
+    create_replica,
 )
 from lasgd.recipe.training import lr_factor
 
@@ -83,17 +81,10 @@ def train_timed(
     simulation: SimulationConfig, loops: Sequence[TrainingLoop]
 ) -> tuple[nn.Module | None, float]:
     """Like `train_simulated`, but also returns the virtual seconds until the end of training."""
-    replicas = []
-    for rank, loop in enumerate(loops):
-        counters = RankCounters(simulation.batch_size, rank)
-        replica = Replica(
-            loop.model,
-            counters,
-            simulation.num_fragments,
-            keeps_mean=simulation.keeps_mean,
-            hooks=optimizer_hooks(loop.optimizers, counters),
-        )
-        replicas.append(replica)
+    replicas = [
+        create_replica(simulation, rank, loop.model, loop.optimizers)
+        for rank, loop in enumerate(loops)
+    ]
     cluster, run_state = build_cluster(simulation, replicas, loops)
     if simulation.adapts_steps:
         for loop, replica in zip(loops, replicas, strict=True):

@@ -22,15 +22,13 @@ from lasgd.algorithms import registry
 from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, DivergenceError
 from lasgd.core.agreement.run_state import EndReason
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.lab.simulator.simulation import (
     ModelSize,
     SimulationConfig,
     adapt_optimizers,
     build_cluster,
-    optimizer_hooks,
+    create_replica,
 )
 from lasgd.launcher.processes.safe_output import print_line
 from lasgd.recipe import training
@@ -217,7 +215,10 @@ class SimulatedRun:
         ranks = settings.world_size
         self._timelines = [Timeline(rank, MAX_TIMELINE_INTERVALS // ranks) for rank in range(ranks)]
         self._evaluations = 0
-        self._replicas = [self._create_replica(rank) for rank in range(ranks)]
+        self._replicas = [
+            create_replica(self._simulation, rank, trainer.model, [trainer.optimizer])
+            for rank, trainer in enumerate(self._trainers)
+        ]
         self._cluster, self._run_state = build_cluster(
             self._simulation,
             self._replicas,
@@ -250,17 +251,6 @@ class SimulatedRun:
             SimulatedRecipeTrainer(rank, settings, copy.deepcopy(model), batches, skipped, pool)
             for rank in range(ranks)
         ]
-
-    def _create_replica(self, rank: int) -> Replica:
-        trainer = self._trainers[rank]
-        counters = RankCounters(self._settings.batch_size, rank)
-        return Replica(
-            trainer.model,
-            counters,
-            self._simulation.num_fragments,
-            keeps_mean=self._simulation.keeps_mean,
-            hooks=optimizer_hooks([trainer.optimizer], counters),
-        )
 
     def train(self) -> None:
         """Simulates training and the final average. Raises DivergenceError if all ranks diverge."""

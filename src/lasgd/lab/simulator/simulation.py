@@ -11,7 +11,7 @@
     cluster, run_state = build_cluster(config, replicas, trainers)
     cluster.run()
 
-`optimizer_hooks` and `adapt_optimizers` connect the replica of a simulated rank to its optimizers,
+`create_replica` and `adapt_optimizers` connect the replica of a simulated rank to its optimizers,
 as `lasgd.attach` does on a real rank.
 """
 
@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Literal
 
+from torch import nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
@@ -124,16 +125,22 @@ def build_cluster(
     return cluster, run_state
 
 
-def optimizer_hooks(optimizers: Sequence[Optimizer], counters: RankCounters) -> ReplicaHooks:
-    """Returns hooks that clear the optimizer state after a recovery, and report the warm-up."""
+def create_replica(
+    simulation: SimulationConfig, rank: int, model: nn.Module, optimizers: Sequence[Optimizer]
+) -> Replica:
+    """Returns the replica of a rank, which clears the state of `optimizers` after a recovery."""
+    counters = RankCounters(simulation.batch_size, rank)
 
     def clear_state() -> None:
         for optimizer in optimizers:
             optimizer.state.clear()
 
-    return ReplicaHooks(
+    hooks = ReplicaHooks(
         on_recovery=clear_state,
         training_stage=lambda: min(counters.local_steps, WARM_UP_STEPS),
+    )
+    return Replica(
+        model, counters, simulation.num_fragments, keeps_mean=simulation.keeps_mean, hooks=hooks
     )
 
 
