@@ -72,7 +72,7 @@ def run_rank(folder: str) -> None:
 
 def measure() -> dict:
     cores = sorted(os.sched_getaffinity(0))
-    with ShapedNetwork(2, [UNLIMITED] * 2) as network, tempfile.TemporaryDirectory() as folder:
+    with ShapedNetwork([UNLIMITED] * 2) as network, tempfile.TemporaryDirectory() as folder:
         processes = []
         for host in range(2):
             words = [*network.command_prefix(host), "taskset", "-c", str(cores[host % len(cores)])]

@@ -63,7 +63,7 @@ def links_with_nat(hosts: int, link: Link) -> list[Link]:
 @contextmanager
 def behind_nat(hosts: int, link: Link, port: int = PORT) -> Iterator[ShapedNetwork]:
     """Yields hosts of which the first accepts connections only on `port`, and the others none."""
-    with ShapedNetwork(hosts, links_with_nat(hosts, link)) as network:
+    with ShapedNetwork(links_with_nat(hosts, link)) as network:
         subprocess.run([*network.command_prefix(0), "nft", _FIREWALL % port], check=True)
         yield network
 
@@ -93,7 +93,7 @@ def run_on_hosts(
     cores = sorted(os.sched_getaffinity(0))
     folders = [folder / str(host) for host in range(hosts)]
     links = links_with_nat(hosts, link) if method == "run" else [link] * hosts
-    with ShapedNetwork(hosts, links) as network, ExitStack() as cleanup:
+    with ShapedNetwork(links) as network, ExitStack() as cleanup:
         begin_s = time.perf_counter()
         processes = []
         for host, own_folder in enumerate(folders):

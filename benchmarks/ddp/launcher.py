@@ -58,7 +58,7 @@ def start_torchrun(cluster: Cluster, network: ShapedNetwork) -> list[Machine]:
 
 def watch_run(uses_torchrun: bool, folder: Path) -> tuple[float, Path]:
     """Returns the seconds until the first step, and a capture of the first host's traffic."""
-    links = ShapedNetwork(2, [LINK] * 2) if uses_torchrun else behind_nat(2, LINK)
+    links = ShapedNetwork([LINK] * 2) if uses_torchrun else behind_nat(2, LINK)
     variables = SECRET | {"LASGD_DDP": "averaging"}
     with links as network, Cluster(folder, variables | network.environment(0)) as cluster:
         words = ["tcpdump", "-Zroot", "-U", "--immediate-mode", "-ilink0", "-wpackets", "ip"]

@@ -34,7 +34,7 @@ def ssh_hosts(folder: Path, hidden: Path | None = None) -> Iterator[tuple[Shaped
     os.makedirs("/run/sshd", exist_ok=True)
     sshd = f"{shutil.which('sshd')} -De -f /dev/null -h {key} -oAuthorizedKeysFile={key}.pub"
     sshd += " -oStrictModes=no -oPidFile=none -oUsePAM=yes"
-    with ShapedNetwork(2, [LINK] * 2) as network, Cluster(folder / "sshd") as cluster:
+    with ShapedNetwork([LINK] * 2) as network, Cluster(folder / "sshd") as cluster:
         config = ["StrictHostKeyChecking no", "UserKnownHostsFile /dev/null", f"IdentityFile {key}"]
         config += ["Host locked", f"HostName {network.rank_address(1)}", "PubkeyAuthentication no"]
         for host, name in enumerate(NAMES):

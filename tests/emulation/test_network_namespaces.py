@@ -34,6 +34,7 @@ from lasgd.emulation.network_namespaces import (
 from warm_python import enter_network, server
 
 LINK_BYTES_PER_S = 2.5e6  # 20 mbit/s
+LINK = Link(LINK_BYTES_PER_S, LINK_BYTES_PER_S)
 PATH_OF = network_namespaces._path_of
 
 
@@ -102,7 +103,7 @@ def machine(monkeypatch, tmp_path):
 
 
 def test_every_rank_has_a_namespace_with_loopback_and_a_link_shaped_on_both_ends(machine):
-    with ShapedNetwork(2, LINK_BYTES_PER_S):
+    with ShapedNetwork([LINK] * 2):
         prefix = f"lasgd-{os.getpid()}-77-0-"
         assert machine.namespaces == [prefix + "hub", prefix + "r0", prefix + "r1"]
         bucket = "root handle 1: tbf rate 20000000bit burst 25000b limit 525000b"
@@ -119,13 +120,13 @@ def test_every_rank_has_a_namespace_with_loopback_and_a_link_shaped_on_both_ends
 
 
 def test_firewall_rules_and_system_settings_are_not_touched(machine):
-    with ShapedNetwork(4, LINK_BYTES_PER_S):
+    with ShapedNetwork([LINK] * 4):
         pass
     assert {command.split()[0] for command in machine.commands} == {"ip", "tc"}
 
 
 def test_netem_adds_half_of_the_latency_and_the_loss_on_each_link_in_each_direction(machine):
-    with ShapedNetwork(3, [Link(1e6, 1e6, latency_s=0.02, loss=0.19)] * 3):
+    with ShapedNetwork([Link(1e6, 1e6, latency_s=0.02, loss=0.19)] * 3):
         delays = [
             command
             for command in machine.commands
@@ -142,7 +143,7 @@ def test_netem_adds_half_of_the_latency_and_the_loss_on_each_link_in_each_direct
 
 
 def test_the_routers_queues_hold_the_buffer_time_at_the_rate_of_their_direction(machine):
-    with ShapedNetwork(1, [Link(125e3, 1e6, buffer_s=2.0)]):
+    with ShapedNetwork([Link(125e3, 1e6, buffer_s=2.0)]):
         [up, down] = [command for command in machine.commands if "tbf" in command]
     assert up.endswith(
         "router0 qdisc add dev wan0 root handle 1: tbf rate 1000000bit burst 3028b limit 253028b"
@@ -153,7 +154,7 @@ def test_the_routers_queues_hold_the_buffer_time_at_the_rate_of_their_direction(
 
 
 def test_a_failure_at_any_command_leaves_nothing_behind(machine):
-    with ShapedNetwork(2, LINK_BYTES_PER_S):
+    with ShapedNetwork([LINK] * 2):
         commands = list(machine.commands)
     for fails_at, command in enumerate(commands):
         if "tcp_congestion_control" in command:
@@ -162,7 +163,7 @@ def test_a_failure_at_any_command_leaves_nothing_behind(machine):
         machine.fails_at = fails_at
         with (
             pytest.raises(ConfigurationError, match="as the test says"),
-            ShapedNetwork(2, LINK_BYTES_PER_S),
+            ShapedNetwork([LINK] * 2),
         ):
             raise AssertionError("the network must not come up")
         assert (machine.namespaces, machine.devices) == ([], ["lo", "eth0"])
@@ -171,18 +172,18 @@ def test_a_failure_at_any_command_leaves_nothing_behind(machine):
 def test_a_system_that_does_not_let_us_choose_how_tcp_finds_its_rate_gets_its_links_all_the_same(
     machine,
 ):
-    with ShapedNetwork(2, LINK_BYTES_PER_S):
+    with ShapedNetwork([LINK] * 2):
         [fails_at, _] = [
             n for n, command in enumerate(machine.commands) if "tcp_congestion_control" in command
         ]
     machine.commands.clear()
     machine.fails_at = fails_at
-    with ShapedNetwork(2, LINK_BYTES_PER_S):
+    with ShapedNetwork([LINK] * 2):
         assert len(machine.namespaces) == 3
 
 
 def test_an_exception_inside_leaves_nothing_behind_and_comes_through(machine):
-    with pytest.raises(RuntimeError, match="mine"), ShapedNetwork(2, LINK_BYTES_PER_S):
+    with pytest.raises(RuntimeError, match="mine"), ShapedNetwork([LINK] * 2):
         raise RuntimeError("mine")
     assert (machine.namespaces, machine.devices) == ([], ["lo", "eth0"])
 
@@ -194,25 +195,25 @@ def test_what_cannot_be_removed_is_reported_and_the_rest_is_removed(machine, mon
         return machine.run(*command)
 
     monkeypatch.setattr(network_namespaces, "_run", run)
-    shaped = ShapedNetwork(2, LINK_BYTES_PER_S)
+    shaped = ShapedNetwork([LINK] * 2)
     with pytest.raises(ConfigurationError, match="r0 is stuck"), shaped:
         pass
     assert [name.rsplit("-")[-1] for name in machine.namespaces] == ["r0"]
-    with pytest.raises(RuntimeError, match="mine") as raised, ShapedNetwork(2, LINK_BYTES_PER_S):
+    with pytest.raises(RuntimeError, match="mine") as raised, ShapedNetwork([LINK] * 2):
         raise RuntimeError("mine")
     assert "r0 is stuck" in raised.value.__notes__[0]
 
 
 def test_closing_twice_is_harmless(machine):
-    with ShapedNetwork(2, LINK_BYTES_PER_S) as shaped:
+    with ShapedNetwork([LINK] * 2) as shaped:
         shaped.close()
         assert machine.namespaces == []
 
 
 def test_networks_beside_each_other_share_neither_names_nor_addresses(machine):
-    with ShapedNetwork(2, LINK_BYTES_PER_S) as first:
+    with ShapedNetwork([LINK] * 2) as first:
         machine.addresses.append((first.host_address, 24))
-        with ShapedNetwork(2, LINK_BYTES_PER_S) as second:
+        with ShapedNetwork([LINK] * 2) as second:
             assert len(machine.namespaces) == 6
             assert first.host_address.rsplit(".", 1)[0] != second.host_address.rsplit(".", 1)[0]
         assert len(machine.namespaces) == 3
@@ -221,7 +222,7 @@ def test_networks_beside_each_other_share_neither_names_nor_addresses(machine):
 
 def test_addresses_in_use_are_left_alone(machine):
     machine.routes.append("198.18.0.0/15")
-    with ShapedNetwork(64, LINK_BYTES_PER_S) as shaped:
+    with ShapedNetwork([LINK] * 64) as shaped:
         addresses = [shaped.host_address, *map(shaped.rank_address, range(64))]
         assert all(address.startswith(("10.192.", "10.193.")) for address in addresses)
         assert len(set(addresses)) == 65
@@ -231,7 +232,7 @@ def test_no_free_subnet_is_an_error(machine):
     machine.routes += ["198.18.0.0/15", "10.0.0.0/8"]
     with (
         pytest.raises(ConfigurationError, match="no free subnet"),
-        ShapedNetwork(2, LINK_BYTES_PER_S),
+        ShapedNetwork([LINK] * 2),
     ):
         pass
 
@@ -257,21 +258,20 @@ def test_buckets_hold_a_full_frame_and_a_millisecond_and_the_queue_a_window(band
 
 
 @pytest.mark.parametrize(
-    ("arguments", "shown"),
+    ("links", "shown"),
     [
-        ((0, 1e6), "0 ranks on emulated links; expected 1 to 64"),
-        ((65, 1e6), "65 ranks"),
-        ((4, 0.0), "positive bandwidth"),
-        ((4, [Link(1e6, 1e6)]), "expected 4"),
+        ([], "0 ranks on emulated links; expected 1 to 64"),
+        ([LINK] * 65, "65 ranks"),
+        ([LINK, Link(0.0, 1e6)], "positive bandwidth"),
     ],
 )
-def test_senseless_networks_are_refused(arguments, shown):
+def test_senseless_networks_are_refused(links, shown):
     with pytest.raises(ConfigurationError, match=shown):
-        ShapedNetwork(*arguments)
+        ShapedNetwork(links)
 
 
 def test_a_network_is_used_once_at_a_time_and_only_inside_with(machine):
-    shaped = ShapedNetwork(2, LINK_BYTES_PER_S)
+    shaped = ShapedNetwork([LINK] * 2)
     with pytest.raises(ConfigurationError, match="`with` statement"):
         shaped.command_prefix(0)
     with shaped:
@@ -395,7 +395,7 @@ def test_an_all_reduce_over_shaped_links_takes_the_rings_time():
     needs_namespaces()
     processes = []
     received, sent = Pipe(duplex=False)
-    with ShapedNetwork(4, LINK_BYTES_PER_S) as shaped:
+    with ShapedNetwork([LINK] * 4) as shaped:
         listening = socket.create_server((shaped.host_address, 0))
         port = listening.getsockname()[1]
         store = dist.TCPStore(
@@ -426,7 +426,7 @@ def namespaces_of(pid: int) -> list[str]:
 @pytest.mark.root
 def test_after_an_exception_the_machine_is_as_it_was():
     needs_namespaces()
-    with pytest.raises(RuntimeError, match="mine"), ShapedNetwork(3, LINK_BYTES_PER_S):
+    with pytest.raises(RuntimeError, match="mine"), ShapedNetwork([LINK] * 3):
         assert len(namespaces_of(os.getpid())) == 4
         raise RuntimeError("mine")
     assert namespaces_of(os.getpid()) == []
@@ -437,8 +437,9 @@ def test_after_an_exception_the_machine_is_as_it_was():
 
 OWNER_PROGRAM = """
 import sys
+from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.network_namespaces import ShapedNetwork
-with ShapedNetwork(2, 2.5e6):
+with ShapedNetwork([Link(2.5e6, 2.5e6)] * 2):
     print("up", flush=True)
     sys.stdin.read()
 """
@@ -462,7 +463,7 @@ def test_what_a_killed_run_leaves_behind_is_gone_when_the_next_network_is_up():
         finally:
             owner.kill()
     assert owner.returncode == -signal.SIGKILL
-    with ShapedNetwork(1, LINK_BYTES_PER_S):
+    with ShapedNetwork([LINK]):
         assert namespaces_of(owner.pid) == []
         assert f"lasgd{owner.pid}n0" not in network_namespaces._devices()
 
@@ -493,7 +494,7 @@ def test_real_packets_are_delayed_lost_kept_in_order_and_translated():
     links = [plain, replace(plain, has_nat=True), replace(plain, loss=0.75)]
     if reason := namespaces_unavailable_reason(links):
         pytest.skip(reason)
-    with ShapedNetwork(3, links) as network, contextlib.ExitStack() as stack:
+    with ShapedNetwork(links) as network, contextlib.ExitStack() as stack:
         public, private, lossy = (
             stack.enter_context(socket_of(network, rank)) for rank in range(3)
         )

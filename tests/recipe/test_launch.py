@@ -220,7 +220,7 @@ class FakeNetwork:
 
     host_address = "127.0.0.1"
 
-    def __init__(self, world_size, links):
+    def __init__(self, links):
         self.bandwidth_bytes_per_s = links[0].up_bytes_per_s
 
     def __enter__(self):

@@ -192,7 +192,7 @@ def emulated_run(
     if (reason := namespaces_unavailable_reason(links)) is not None:
         raise ConfigurationError(f"{condition} cannot be emulated: {reason}")
     with (
-        ShapedNetwork(len(links), links) as network,
+        ShapedNetwork(links) as network,
         EmulatedRun(network, ranks, is_elastic, is_unprivileged) as run,
     ):
         if is_elastic:

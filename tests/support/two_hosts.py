@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.network_namespaces import (
     ShapedNetwork,
     _ip,
@@ -137,7 +138,7 @@ def two_hosts(folder: Path) -> Iterator[TwoHosts]:
     """
     if why_not := namespaces_unavailable_reason():
         pytest.skip(f"two hosts on one machine: {why_not}")
-    with ShapedNetwork(2, 125e6) as network:
+    with ShapedNetwork([Link(125e6, 125e6)] * 2) as network:
         both = TwoHosts(network, folder)
         try:
             yield both

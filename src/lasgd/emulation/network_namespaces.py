@@ -30,7 +30,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from ipaddress import IPv4Interface, IPv4Network, ip_network
 from pathlib import Path
 
@@ -115,7 +115,7 @@ def _try_features(namespace: str, links: Sequence[Link]) -> None:
 class ShapedNetwork:
     """A context manager that gives each local rank a network namespace with an emulated link.
 
-        with ShapedNetwork(4, 2.5e6) as network:
+        with ShapedNetwork([Link(2.5e6, 2.5e6)] * 4) as network:
             env = {**os.environ, **network.environment(rank)}
             Popen([*network.command_prefix(rank), ...], env=env)
 
@@ -127,27 +127,21 @@ class ShapedNetwork:
     host_address: str
     """The parent's IPv4 address on this network, within the `with` block."""
 
-    def __init__(self, world_size: int, links: float | Sequence[Link]) -> None:
+    def __init__(self, links: Sequence[Link]) -> None:
         """Describes the network, which is created when the `with` block is entered.
 
-        `links` holds the link of each rank, or is the bandwidth of all links in bytes/s.
-
-        Raises ConfigurationError if `world_size` is not 1 to 64 or a link is missing or has no
-        bandwidth.
+        `links` holds the link of each rank. Raises ConfigurationError unless there are 1 to 64
+        links, each with a bandwidth.
         """
-        if not 1 <= world_size <= MAX_RANKS:
+        self.links = links
+        self.world_size = len(links)
+        if not 1 <= self.world_size <= MAX_RANKS:
             raise ConfigurationError(
-                f"{world_size} ranks on emulated links; expected 1 to {MAX_RANKS}."
+                f"{self.world_size} ranks on emulated links; expected 1 to {MAX_RANKS}."
             )
-        self.world_size = world_size
-        if isinstance(links, Sequence):
-            self.links = list(links)
-        else:
-            self.links = [Link(links, links)] * world_size
-        usable = sum(link.up_bytes_per_s > 0 and link.down_bytes_per_s > 0 for link in self.links)
-        if usable != world_size:
+        if not all(link.up_bytes_per_s > 0 and link.down_bytes_per_s > 0 for link in links):
             raise ConfigurationError(
-                f"emulated links {links}; expected {world_size}, each with a positive bandwidth."
+                f"emulated links {links}; expected each with a positive bandwidth."
             )
         self._wires = contextlib.ExitStack()
         self._names: _NamespaceNames | None = None
@@ -567,12 +561,10 @@ def _use_reno(namespace: str) -> None:
         _set_sysctl(namespace, "tcp_congestion_control", "reno")
 
 
-@contextlib.contextmanager
-def _machine_lock() -> Iterator[None]:
-    """Holds a file lock, so that one process at a time allocates namespace names and subnets."""
+def _machine_lock() -> filelock.BaseFileLock:
+    """Returns a file lock, so that one process at a time allocates namespace names and subnets."""
     # The lock needs no timeout, because each command that its holder runs has a timeout.
-    with filelock.FileLock(_LOCK):
-        yield
+    return filelock.FileLock(_LOCK)
 
 
 def _path_of(tool: str, context: str = "") -> str:

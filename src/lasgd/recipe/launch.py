@@ -238,7 +238,7 @@ def _open_network(
         return None, "none"
     reason = network_namespaces.namespaces_unavailable_reason(links)
     if reason is None:
-        network = stack.enter_context(network_namespaces.ShapedNetwork(len(links), links))
+        network = stack.enter_context(network_namespaces.ShapedNetwork(links))
         return network, "namespaces"
 
     # The fallback delays only the collectives of a static run's averaging.
