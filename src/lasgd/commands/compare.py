@@ -173,7 +173,7 @@ def build_plan(
     Raises ConfigurationError.
     """
     shared = _shared_settings(settings, preset)
-    entries = parse_entries(selection.algorithms, shared)
+    entries = tuple(_parse_entry(label, shared) for label in _split_commas(selection.algorithms))
     labels = [entry.label for entry in entries]
     default_reference = DEFAULT_REFERENCE if DEFAULT_REFERENCE in labels else labels[0]
     plan = ComparisonPlan(
@@ -220,15 +220,8 @@ def _check_virtual_tuning(plan: ComparisonPlan, condition: ClusterSpec) -> None:
     condition.network_model(plan.shared.world_size)  # refuses links that cannot be simulated
 
 
-def parse_entries(arguments: Iterable[str], shared: TrainSettings) -> tuple[ComparisonEntry, ...]:
-    """Parses --algorithms: comma-separated entries of the form NAME[:setting=value]...
-
-    Raises ConfigurationError.
-    """
-    return tuple(_parse_entry(label, shared) for label in _split_commas(arguments))
-
-
 def _parse_entry(label: str, shared: TrainSettings) -> ComparisonEntry:
+    """Parses an entry of --algorithms: NAME[:setting=value]... Raises ConfigurationError."""
     from lasgd.algorithms.registry import find  # imports torch
 
     name, *pairs = label.split(":")

@@ -7,7 +7,6 @@ import platform
 import shutil
 import socket
 from dataclasses import dataclass
-from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -15,6 +14,7 @@ import psutil
 
 from lasgd.common.errors import PeerError, format_count
 from lasgd.common.extras import EXTRAS
+from lasgd.common.version import __version__
 from lasgd.communication.network.interfaces import (
     configured_interface,
     interfaces,
@@ -77,13 +77,13 @@ def external_address() -> str:
 
 
 def _check_versions() -> DiagnosticResult:
-    versions = [f"{host.NAME} {platform.machine()}", f"Python {platform.python_version()}"]
-    for package in ("lasgd", "torch"):
-        try:
-            versions.append(f"{package} {version(package)}")
-        except PackageNotFoundError:  # on the path, but not installed
-            versions.append(f"{package} unknown")
-    return DiagnosticResult("versions", ", ".join(versions))
+    import torch
+
+    detail = (
+        f"{host.NAME} {platform.machine()}, Python {platform.python_version()}, "
+        f"lasgd {__version__}, torch {torch.__version__}"
+    )
+    return DiagnosticResult("versions", detail)
 
 
 def _check_extras() -> DiagnosticResult:

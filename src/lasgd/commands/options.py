@@ -179,10 +179,8 @@ def resolve_settings(
         # An option's default must not override the preset or the resumed run.
         values = cli_values.model_dump(exclude_unset=True)
     if preset is not None and stored is None:
-        # A preset derives some of its values from the user's options, which are validated first.
-        explicit = validate_settings(values, schema).model_dump(exclude_unset=True)
         environment = os.environ if "RANK" in os.environ else {}  # RANK is set by torchrun
-        preset_values = resolve_preset(preset, explicit, environment, joins)
+        preset_values = resolve_preset(preset, values, environment, joins)
         values = _override(preset_values, values)
     if stored is None and values.get("pretrained"):
         values.setdefault("lr", PRETRAINED_LR)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -41,23 +41,16 @@ _ALGORITHM = (
 )
 
 
-def _spec_validator(spec_type: type, parse: Callable[[str], object]) -> PlainValidator:
-    """Returns a pydantic validator that accepts a `spec_type`, or a string for `parse`."""
-
-    def validate(value: object) -> object:
-        if isinstance(value, str):
-            return parse(value)
-        if not isinstance(value, spec_type):
-            raise ValueError("must be a valid string")
-        return value
-
-    return PlainValidator(validate)
+def _validate_condition(value: object) -> ClusterSpec:
+    if isinstance(value, str):
+        return parse_condition(value)
+    if not isinstance(value, ClusterSpec):
+        raise ValueError("must be a valid string")
+    return value
 
 
 # Files and the command line hold a condition as a string.
-ConditionField = Annotated[
-    ClusterSpec, _spec_validator(ClusterSpec, parse_condition), PlainSerializer(str)
-]
+ConditionField = Annotated[ClusterSpec, PlainValidator(_validate_condition), PlainSerializer(str)]
 
 
 class TrainSettings(BaseModel):
