@@ -195,4 +195,4 @@ def test_a_mistake_is_refused_before_anything_starts(runs, capsys, options, said
 def test_the_time_to_a_target_is_interpolated_but_never_extrapolated(target, seconds):
     points = [(1.0, 0.2), (2.5, None), (3.0, 0.6)]
     metrics = [{"wall_s": wall_s, "top1": top1} for wall_s, top1 in points]
-    assert first_crossing(metrics, target, "wall_s") == pytest.approx(seconds)
+    assert first_crossing(metrics, target) == pytest.approx(seconds)

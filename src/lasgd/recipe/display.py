@@ -169,10 +169,10 @@ counts as unreliable."""
 MAX_WARNINGS = 8
 
 
-def print_summary(out: Path, console: Console | None = None) -> None:
+def print_summary(out: Path) -> None:
     """Prints the results, the ranks and the warnings in the run.json of the folder `out`."""
     run = read_run(out)
-    console = console or EscapingConsole()
+    console = EscapingConsole()
     for name, value in _results(run).items():
         console.print(Text.assemble((f"{name:20}", "dim"), value), soft_wrap=True)
     rows = [

@@ -128,28 +128,27 @@ class ResNet8(nn.Sequential):
         _init_weights(self)
 
 
-class ResNet(nn.Module):
-    """The CIFAR ResNet with 6n+2 layers.
-
-    It has about 0.27 million parameters for n = 3, and 0.85 million for n = 9.
+class ResNet20(nn.Module):
+    """The CIFAR ResNet with 20 layers, and about 0.27 million parameters.
 
     Source: K. He, X. Zhang, S. Ren, J. Sun, "Deep Residual Learning for Image Recognition" (2016),
     section 4.2, with parameter-free shortcuts (option A). Unlike in the paper, most residual
     branches are zero-initialized, and GroupNorm is combined with weight standardization.
     """
 
-    def __init__(self, n: int, num_classes: int, channels: int, norm: Norm) -> None:
+    def __init__(self, num_classes: int, channels: int, norm: Norm) -> None:
         super().__init__()
         conv = _conv_type(norm)
         self.stem = nn.Sequential(
             _conv3x3(channels, width=16, stride=1, conv=conv), norm(16), nn.ReLU(inplace=True)
         )
-        blocks = [_BasicBlock(16, width=16, stride=1, norm=norm, conv=conv) for _ in range(n)]
-        for in_channels, width in ((16, 32), (32, 64)):
-            blocks += [_BasicBlock(in_channels, width, stride=2, norm=norm, conv=conv)]
-            blocks += [
-                _BasicBlock(width, width, stride=1, norm=norm, conv=conv) for _ in range(n - 1)
-            ]
+        blocks: list[nn.Module] = []
+        in_channels = 16
+        for width, stride in ((16, 1), (32, 2), (64, 2)):
+            for _ in range(3):
+                blocks.append(_BasicBlock(in_channels, width, stride, norm=norm, conv=conv))
+                stride = 1  # only the first block of a stage downsamples
+                in_channels = width
         self.blocks = nn.Sequential(*blocks)
         self.head = nn.Sequential(nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, num_classes))
         _init_weights(self)
@@ -295,7 +294,7 @@ def _init_weights(model: nn.Module) -> None:
 BUILT_IN: dict[str, Callable[[int, int, Norm], nn.Module]] = {
     "cnn4": CNN4,
     "resnet8": ResNet8,
-    "resnet20": lambda num_classes, channels, norm: ResNet(3, num_classes, channels, norm),
+    "resnet20": ResNet20,
     "resnet50": ResNet50,
 }
 

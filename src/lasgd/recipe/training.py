@@ -75,14 +75,17 @@ def rank_seed(settings: TrainSettings, rank: int) -> int:
     return settings.seed * SEED_STRIDE + rank
 
 
-def open_images(settings: TrainSettings) -> ImageSplits:
-    """Returns the dataset, preprocessed for the model. Raises ConfigurationError or DataError."""
+def open_dataset(settings: TrainSettings) -> ImageSplits:
+    """Returns the dataset, preprocessed for the model and augmented as suits the budget.
+
+    Raises ConfigurationError or DataError.
+    """
     is_library = is_library_model(settings.model)
     is_transformers = is_library and isinstance(find_model(settings.model), TransformersModel)
     preprocessing = None
     if is_library and settings.pretrained:
         preprocessing = pretrained_preprocessing(settings.model)
-    return open_data(
+    data = open_data(
         settings.data,
         settings.image_size,
         settings.augmentation,
@@ -92,13 +95,6 @@ def open_images(settings: TrainSettings) -> ImageSplits:
         pretrained=preprocessing,
     )
 
-
-def open_dataset(settings: TrainSettings) -> ImageSplits:
-    """Returns the dataset with the augmentation that suits the budget.
-
-    Raises ConfigurationError or DataError.
-    """
-    data = open_images(settings)
     samples = budget(settings, data)
     if samples is None:
         return data

@@ -166,8 +166,8 @@ def read_result(run: PlannedRun, folder: Path) -> RunResult:
     return result
 
 
-def first_crossing(metrics: Sequence[Mapping[str, Any]], target: float, axis: str) -> float | None:
-    """Returns the `wall_s` or `samples` (`axis`) at which top-1 first reaches `target`, or None.
+def first_crossing(metrics: Sequence[Mapping[str, Any]], target: float) -> float | None:
+    """Returns the `wall_s` at which top-1 first reaches `target`, or None.
 
     It interpolates linearly between two evaluations, but does not extrapolate before the first.
     """
@@ -177,8 +177,8 @@ def first_crossing(metrics: Sequence[Mapping[str, Any]], target: float, axis: st
             continue
         if line["top1"] >= target:
             if previous is None:
-                return float(line[axis])
+                return float(line["wall_s"])
             fraction = (target - previous["top1"]) / (line["top1"] - previous["top1"])
-            return previous[axis] + fraction * (line[axis] - previous[axis])
+            return previous["wall_s"] + fraction * (line["wall_s"] - previous["wall_s"])
         previous = line
     return None

@@ -106,7 +106,7 @@ def _rows(
 
 def _times_to(target: float, runs: Sequence[RunResult]) -> list[float]:
     """Returns the seconds until the target accuracy, for each run that has reached it."""
-    times_s = [first_crossing(run.metrics, target, "wall_s") for run in runs]
+    times_s = [first_crossing(run.metrics, target) for run in runs]
     return [time_s for time_s in times_s if time_s is not None]
 
 
