@@ -22,7 +22,8 @@ from lasgd.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.selftest.checks import Checks
 from lasgd.selftest.forecast import check_size, wait_forecast
 from lasgd.selftest.reporting import EXIT_CHECK, HEARTBEAT_FILE, RESULTS_FILE, Blame, RankResults
-from lasgd.system import files, signals
+from lasgd.storage.run_folder.file_utils import atomic_write
+from lasgd.system import signals
 from lasgd.system.process_trees import die_with_parent
 
 
@@ -63,9 +64,8 @@ class Worker:
     def begin(self, name: str) -> None:
         """Saves the results so far, and the name of the check that begins."""
         self.results.current = name
-        temporary = self._folder / f"{RESULTS_FILE}.new"
-        temporary.write_bytes(msgspec.json.encode(self.results))
-        files.replace(temporary, self._folder / RESULTS_FILE)
+        with atomic_write(self._folder / RESULTS_FILE) as temporary:
+            temporary.write_bytes(msgspec.json.encode(self.results))
         self._on_progress()
 
 

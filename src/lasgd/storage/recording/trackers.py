@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
-from lasgd.common.errors import ConfigurationError, LasgdError, unknown_name_error
+from lasgd.common.errors import ConfigurationError, LasgdError, format_error, unknown_name_error
 from lasgd.common.extras import require
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 
@@ -171,5 +171,5 @@ def _call_tracker(tracker: Tracker, method: str, *args: Any) -> None:
     try:
         getattr(tracker, method)(*args)
     except Exception as error:
-        cause = f"{type(error).__name__}: {error}"
+        cause = format_error(error)
         raise LasgdError(f"the tracker {type(tracker).__name__} has failed ({cause})") from error
