@@ -101,7 +101,14 @@ def check_export(arguments: list[str]) -> None:
     assert arguments == ["LASGD_SECRET=..."]
 
 
+def check_slow_link(arguments: list[str]) -> None:
+    mbit, program, *rest = arguments
+    assert mbit.isdigit()
+    CHECKS[program](rest)
+
+
 CHECKS = {
+    "examples/launch/slow_link.sh": check_slow_link,
     "export": check_export,
     "lasgd": check_lasgd,
     "torchrun": check_torchrun,

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import getpass
+import os
 import re
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -53,6 +55,21 @@ def test_it_passes_under_each_launcher(tmp_path, launcher):
     with started(*words, log=tmp_path / "log") as program:
         assert program.wait(planted_defects.TIMEOUT_S) == 0, program.output
     assert "has passed" in (tmp_path / "lasgd-selftest.txt").read_text()
+    assert program.output.count(supervision.ONE_MACHINE) == 1
+    assert program.output.count("Measuring the forecast") == 1
+
+
+@real_run
+def test_it_measures_the_link_that_the_example_script_emulates(tmp_path, monkeypatch):
+    if subprocess.run("unshare --map-root-user --net /sbin/tc qdisc", shell=True).returncode:
+        pytest.skip("needs iproute2, and the permission to create a network namespace")
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    script = Path(__file__).parents[2] / "examples" / "launch" / "slow_link.sh"
+    with started(script, "10", "lasgd", "selftest", *QUICK, log=tmp_path / "log") as program:
+        assert program.wait(planted_defects.TIMEOUT_S) == 0, program.output
+    assert supervision.ONE_MACHINE not in program.output
+    (measured, *_) = re.findall(r"all-reduces ([\d.]+) Mbit/s", program.output)
+    assert float(measured) < 15  # a busy machine can only make it slower
 
 
 def marks_of(name: str) -> list:

@@ -16,6 +16,7 @@ from lasgd.launcher.network.invitation import INVITATION
 
 RESULTS_FILE = "results.json"
 HEARTBEAT_FILE = "heartbeat"
+FORECAST_CHECK = "the forecast"
 EXIT_CHECK = "an exit within a round"
 
 _QUOTED_FOLDER = re.compile(r"""(?<=["'])(?:[A-Za-z]:)?[/\\][^"'\n]*[/\\]""")

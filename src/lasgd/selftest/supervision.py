@@ -60,6 +60,10 @@ ONE_RANK = (
     "the self-test needs at least two ranks. Start it like a DDP program, as in `lasgd run "
     "--machines 2 -- lasgd selftest` or `torchrun --nnodes 2 ... -m lasgd selftest`"
 )
+ONE_MACHINE = (
+    "All ranks are on one machine, where lasgd is exact DDP, so the forecast will show no gain. "
+    "To emulate a slow link here, use examples/launch/slow_link.sh."
+)
 
 
 class Introduction(msgspec.Struct):
@@ -107,6 +111,8 @@ class Supervisor:
         self._write(out, [RankResults()] * self._rank + [waiting])
         try:
             arguments = _choose_arguments(self._wait_introduced())
+            if self._is_speaker and int(os.environ["LOCAL_WORLD_SIZE"]) == self._world_size:
+                print_line(ONE_MACHINE)
             with signal_handler(self._interrupt, [signal.SIGINT, signal.SIGTERM]):
                 self._wait_worker(arguments)
         except (LasgdError, dist.DistError, OSError) as error:
@@ -248,10 +254,14 @@ class Supervisor:
             return 1
 
     def _read_results(self, folder: Path) -> None:
+        previous = self._results.current
         with contextlib.suppress(OSError):  # the worker is still starting
             content = (folder / reporting.RESULTS_FILE).read_bytes()
             self._results = msgspec.json.decode(content, type=RankResults)
         self._print_checks()
+        is_new = self._results.current != previous
+        if self._is_speaker and is_new and self._results.current == reporting.FORECAST_CHECK:
+            print_line("Measuring the forecast, which takes up to three minutes.")
 
     def _print_checks(self) -> None:
         checks = list(self._results.finished.items())

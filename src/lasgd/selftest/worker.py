@@ -21,7 +21,14 @@ from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.selftest.checks import Checks
 from lasgd.selftest.forecast import check_size, wait_forecast
-from lasgd.selftest.reporting import EXIT_CHECK, HEARTBEAT_FILE, RESULTS_FILE, Blame, RankResults
+from lasgd.selftest.reporting import (
+    EXIT_CHECK,
+    FORECAST_CHECK,
+    HEARTBEAT_FILE,
+    RESULTS_FILE,
+    Blame,
+    RankResults,
+)
 from lasgd.storage.run_folder.file_utils import atomic_write
 from lasgd.system import signals
 from lasgd.system.process_trees import die_with_parent
@@ -52,7 +59,7 @@ class Worker:
             self.begin(name)
             self.results.finished[name] = check() or ""
 
-        self.begin("the forecast")
+        self.begin(FORECAST_CHECK)
         for name in ("LASGD_WIRE", "LASGD_AVERAGES_ON"):  # which the checks have set
             os.environ[name] = variables.get(name, "")
         self.results.forecast = wait_forecast(device, parameters, step_s, self._on_progress)
