@@ -14,5 +14,7 @@ from shared.reporting import Result
 def paper_clusters(results: Mapping[str, Result]) -> str:
     """Tabulates the accuracy and the speedup of every method, with a column for each cluster."""
     paper = PaperResults(results["paper_claim"]["figures"]["runs"])
-    by_cluster = paper_report.rows(paper, CLUSTERS, SIMULATED_METHODS)
-    return table(zip(*by_cluster, strict=True))
+    rows = [["method", *map(str, CLUSTERS)]]
+    for method, label in SIMULATED_METHODS.items():
+        rows.append([label, *(paper_report.cell(paper, method, each) for each in CLUSTERS)])
+    return table(rows)
