@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from census import on_hosts
 from census.runs import ROWS, Row, geometric_mean
 from census.tasks import HELD_OUT, TASKS
 from census.variants import VARIANTS
@@ -14,8 +13,8 @@ from shared.reporting import Result
 from shared.stored_runs import Runs
 
 
-def _runs(results: Mapping[str, Result], name: str = "census") -> Runs:
-    return results[name]["figures"]["runs"]
+def _runs(results: Mapping[str, Result]) -> Runs:
+    return results["census"]["figures"]["runs"]
 
 
 def _measured_rows(runs: Runs) -> list[Row]:
@@ -60,25 +59,4 @@ def ablation(results: Mapping[str, Result]) -> str:
             cells = [_format(each.efficiency(runs)) for each in (case, changed)]
             seeds = str(len(changed.losses(runs)))
             rows.append([name, f"`{case.task}`", Row("", case).label, seeds, *cells])
-    return table(rows)
-
-
-def optimizers(results: Mapping[str, Result]) -> str:
-    """Tabulates the efficiency of each class with its family, and with those that were rejected."""
-    rows = [["class", "family", "efficiency", "with another family"]]
-    for name, run in sorted(_runs(results, "census_optimizers").items()):
-        by_family = dict(run["efficiencies"])
-        own = by_family.pop(run["family"])
-        others = ", ".join(f"{value:.2f} as `{family}`" for family, value in by_family.items())
-        package, *_, kind = name.split(".")
-        rows.append([f"`{kind}` of {package}", f"`{run['family']}`", _format(own), others])
-    return table(rows)
-
-
-def hosts(results: Mapping[str, Result]) -> str:
-    """Tabulates the efficiencies on real hosts and in virtual time."""
-    rows = [["task", "hosts", "on real hosts", "in virtual time"]]
-    by_case = on_hosts.efficiencies(_runs(results, "census_hosts"), _runs(results))
-    for case, pair in by_case.items():
-        rows.append([f"`{case.task}`", str(case.ranks), *map(_format, pair)])
     return table(rows)

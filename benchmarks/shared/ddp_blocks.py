@@ -50,7 +50,7 @@ def imagenet_headline(results: Mapping[str, Result]) -> str:
         f"hosts with a link of **{runs['lasgd | 1']['mbit']:.0f} Mbit/s**. An all-reduce takes ten",
         "steps, as it would for 100 M parameters on 1 Gbit/s with steps of 0.3 s. `lasgd` reaches",
         f"{end('lasgd')}, one machine {end('alone')}, and DDP {end('ddp')} (extrapolated). The",
-        f"figure has our worst seed. Over three seeds, `lasgd` has {own:.1f} % and DDP",
+        f"figure has one seed. Over three seeds, `lasgd` has {own:.1f} % and DDP",
         f"{reference:.1f} % ([details](docs/results/users.md#a-resnet-on-a-slow-link)).",
     )
 
@@ -84,39 +84,6 @@ def trainers(results: Mapping[str, Result]) -> str:
         efficiency, speeds = compare(runs, stored)
         cells = [str(delay or "-"), str(len(runs)), f"{efficiency:.2f}", value_range(speeds, 2)]
         rows.append([name, method, *cells])
-    return table(rows)
-
-
-def overhead(results: Mapping[str, Result]) -> str:
-    """Tabulates the cost of the wrapper."""
-    rows = [[bar["what"], format_value(bar["value"])] for bar in results["ddp_overhead"]["bars"]]
-    return table([["what", "measured"], *rows])
-
-
-def switching(results: Mapping[str, Result]) -> str:
-    """Tabulates the checks of the choice between exact DDP and averaging."""
-    rows = [["what", "measured", "bar"]]
-    for bar in results["ddp_switching"]["bars"]:
-        missed = ", missed" if bar["holds"] is False else ""
-        rows.append([bar["what"], format_value(bar["value"]) + bar["unit"], bar["bar"] + missed])
-    return table(rows)
-
-
-def cases(results: Mapping[str, Result]) -> str:
-    """Tabulates the range of the losses of each hard case over its seeds."""
-    by_case: dict[str, list] = {}
-    for name, run in results["ddp_cases"]["figures"]["runs"].items():
-        by_case.setdefault(re.sub(r",SEED=\d+|\.py", "", name), []).append(run)
-    rows = [["program", "seeds", "DDP", "`lasgd`", "steps that were averaged"]]
-    for name, runs in sorted(by_case.items()):
-        row = [f"`{name}`", str(len(runs))]
-        for method in ("ddp", "lasgd"):
-            losses = [run[method][0] for run in runs if run[method]]
-            row.append(f"{min(losses):.3f} to {max(losses):.3f}" if losses else "stops")
-        last_lines = " ".join(line for run in runs for line in run["messages"][0]).replace(",", "")
-        steps = sum(map(int, re.findall(r"(\d+) steps took", last_lines)))
-        averaged = sum(map(int, re.findall(r"(\d+) were averaged", last_lines)))
-        rows.append([*row, f"{100 * averaged / max(1, steps):.0f} %"])
     return table(rows)
 
 

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import ast
 import functools
-from statistics import median
 
 import pytest
 
 import figures
 import render
-from lasgd.lab.simulator.costs import MEASURED_CPU_COST, PLAIN
 from shared.drawing import IMAGES, data_fingerprint
 from shared.reporting import FOLDER, commits, git, read_results
 
@@ -107,13 +105,3 @@ def test_the_tables_show_the_stored_results():
 def test_every_stored_result_names_a_script_that_exists():
     scripts = {result["card"]["command"].split()[1] for result in RESULTS.values()}
     assert {script for script in scripts if not (FOLDER.parent / script).exists()} == set()
-
-
-@pytest.mark.parametrize("case", ["fp32", "int8", "sparse", "small model"])
-def test_the_simulator_charges_the_stored_cpu_time(case):
-    run = RESULTS["host_cost"]["figures"]["runs"][f"Gloo, {case}"]
-    round_s = MEASURED_CPU_COST.seconds(run["wire"], run["elements"] // run["fragments"])
-    plain_s = MEASURED_CPU_COST.seconds(PLAIN, run["elements"])
-    # Repeated measurements differ by this much.
-    assert run["fragments"] * round_s == pytest.approx(median(run["cycle_s"]), rel=0.25)
-    assert plain_s == pytest.approx(median(run["all_reduce_s"]), rel=0.25)

@@ -38,8 +38,8 @@ MEASURED_CPU_COST = CpuCost(
         "sparse": (10e-3, 33e-9),
     }
 )
-"""The CPU cost that benchmarks/overhead/host_cost.py measured for two ranks over Gloo, each on one
-core at 2 GHz."""
+"""The CPU cost that benchmarks/overhead/host_cost.py once measured for two ranks over Gloo, each on
+one core at 2 GHz. It depends on the machine, so it is an assumption of the simulator."""
 
 
 @dataclass(frozen=True)
