@@ -143,21 +143,23 @@ def sharded(results: Mapping[str, Result]) -> str:
 
 def trainers_summary(results: Mapping[str, Result]) -> str:
     """Tabulates the public trainers at D = 10, for the README."""
-    both = results["ddp_trainers"]["bars"] + results["ddp_sharded"]["bars"]
-    bars = {bar["what"]: f"{bar['value']:.2f}" for bar in both if bar["value"] is not None}
 
-    def cells(name: str) -> list[str]:
-        return [bars[f"{name}: speed"], bars[f"{name}: efficiency"]]
+    def cell(result: str, what: str) -> str:
+        (bar,) = (bar for bar in results[result]["bars"] if bar["what"] == what)
+        return f"{bar['value']:.2f}"
+
+    def cells(result: str, name: str) -> list[str]:
+        return [cell(result, f"{name}, D = 10: {what}") for what in ("speed", "efficiency")]
 
     rows = [["unedited trainer", "trained parameters", "speed", "statistical efficiency"]]
     for name, label in TRAINER_LABELS.items():
         size = f"{TRAINERS[name].trained_bytes / 4e6:.1f} M"
-        rows.append([f"{label}, DDP", size, *cells(f"{name}, D = 10")])
+        rows.append([f"{label}, DDP", size, *cells("ddp_trainers", name)])
     runs = results["ddp_sharded"]["figures"]["runs"]
     speed = runs["trl, plain"]["step_s"] / runs["trl, lasgd"]["step_s"]
-    rows.append(["TRL, FSDP2", "82 M", f"{speed:.2f}", bars["trl: efficiency"]])
+    rows.append(["TRL, FSDP2", "82 M", f"{speed:.2f}", cell("ddp_sharded", "trl: efficiency")])
     for name in ("trainer-fsdp", "trainer-zero2"):
-        rows.append([SHARDED_LABELS[name], "0.1 M, padded steps", *cells(f"{name}, D = 10")])
+        rows.append([SHARDED_LABELS[name], "0.1 M, padded steps", *cells("ddp_sharded", name)])
     return table(rows)
 
 

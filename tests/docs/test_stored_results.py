@@ -102,6 +102,18 @@ def test_the_tables_show_the_stored_results():
         assert render.render(page, RESULTS) == page, "run python benchmarks/render.py"
 
 
+def test_the_readme_has_the_figures_of_the_table_of_ddp_trainers():
+    def rows(block):
+        return [line.strip("| ").split(" | ") for line in render.BLOCKS[block](RESULTS).split("\n")]
+
+    summary = {row[0]: row[2:] for row in rows("trainers_summary")}
+    at_ten = [row for row in rows("ddp_trainers") if row[1:3] == ["**lasgd**", "10"]]
+    assert at_ten
+    for trainer, *_, efficiency, speed in at_ten:
+        assert summary[f"{trainer}, DDP"][1] == efficiency
+        assert speed.startswith(summary[f"{trainer}, DDP"][0]) or " to " in speed
+
+
 def test_every_stored_result_names_a_script_that_exists():
     scripts = {result["card"]["command"].split()[1] for result in RESULTS.values()}
     assert {script for script in scripts if not (FOLDER.parent / script).exists()} == set()
