@@ -26,6 +26,7 @@ SMOKE_DEFECTS = ("a missing fence", "a crash")
 
 
 def real_run(test):
+    test = pytest.mark.timeout(planted_defects.TIMEOUT_S + 10)(test)
     return pytest.mark.slow(pytest.mark.processes(pytest.mark.linux(test)))
 
 

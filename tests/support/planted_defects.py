@@ -17,7 +17,8 @@ from unittest import mock
 import simulated_device
 from lasgd.communication.network import sockets
 
-TIMEOUT_S = 290
+TIMEOUT_S = 600
+"""Only against hangs. A run takes up to 80 s alone, and five times as long beside other tests."""
 QUICK = ("--parameters=20k", "--step-time=0.005")
 
 
