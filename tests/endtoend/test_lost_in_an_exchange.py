@@ -68,6 +68,8 @@ def train(folder: Path, environment: dict[str, str], samples: int, fault: int | 
             for step, x in enumerate(averaging.batches([torch.randn(4, 4) + rank])):
                 model(x).square().sum().backward()
                 optimizer.step()
+                # Equal counters would not be sent at the end, which would renumber the collectives.
+                model[1].num_batches_tracked += 1000 * rank
                 time.sleep(0.01)
                 if fault == f"malformed {rank}" and step >= 20:
                     averaging.runtime.counters.record_first_batch(-1)

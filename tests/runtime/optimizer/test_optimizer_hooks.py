@@ -341,9 +341,8 @@ def test_a_compiled_model_sees_merges_and_is_not_compiled_again():
         step(1, models[1])  # its communicator answers from now on
         step(0, compiled)
         count = len(compiles)
-        while (
-            averaging.runtime.run_state.round < 4 or averaging.runtime.counters.staleness.merges < 2
-        ):
+        while averaging.runtime.counters.staleness.merges < 2 or torch.equal(models[0](x), first):
+            step(1, models[1])  # a step boundary can leave its copy to the next one
             step(0, compiled)
         assert len(compiles) == count
         assert not torch.equal(compiled(x), first)
