@@ -256,7 +256,7 @@ class History:
             rank.held |= model["certain"]
             rank.own |= _bit(step) & model["certain"]
         if is_healthy and rank.rounds[rank.generation] > 2 * self._workload.fragments:
-            rank.allowance = None
+            self._end_allowance(rank, model["certain"])
 
     def _on_round(
         self, rank: _Rank, generation: str, members: list[int], wire: str, has_ended: bool
@@ -388,6 +388,16 @@ class History:
                     # the run has finished without this rank, as if it were lost
                     if has_ended and has_continued:
                         rank.allowance = rank.held.bit_count()
+
+    def _end_allowance(self, rank: _Rank, certain: int) -> None:
+        """Counts the steps of which the rank holds only a trace as given up, if it may do so.
+
+        A step that is given up leaves its quantization error, which hides the loss for some rounds.
+        """
+        traces = rank.held & ~certain
+        if rank.allowance is not None and traces.bit_count() <= rank.allowance:
+            rank.held &= certain
+        rank.allowance = None
 
     def _may_be_cancelled(self, missing: int) -> bool:
         return self._workload.wire == "sparse" and missing.bit_count() <= MAX_CANCELLED
