@@ -70,6 +70,7 @@ BLOCKS = {
     "faults": user_blocks.faults,
     "imagenet": ddp_blocks.imagenet,
     "imagenet_headline": ddp_blocks.imagenet_headline,
+    "networks": user_blocks.networks,
     "paper_clusters": research_blocks.paper_clusters,
     "run_cards": run_cards,
     "selftest_output": ddp_blocks.selftest_output,
