@@ -111,7 +111,8 @@ def test_the_readme_has_the_figures_of_the_table_of_ddp_trainers():
     assert at_ten
     for trainer, *_, efficiency, speed in at_ten:
         assert summary[f"{trainer}, DDP"][1] == efficiency
-        assert speed.startswith(summary[f"{trainer}, DDP"][0]) or " to " in speed
+        speeds = [float(each) for each in speed.split(" to ")]
+        assert min(speeds) <= float(summary[f"{trainer}, DDP"][0]) <= max(speeds)
 
 
 def test_every_stored_result_names_a_script_that_exists():
