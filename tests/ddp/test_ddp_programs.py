@@ -65,7 +65,7 @@ def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
     assert_averaged(first, run("plain", None)[0])
     expected = r"lasgd: 200 steps took .* instead of about .* 12\d.\d ms .* Rank 1 was slower .*"
     assert re.match(expected, first.output.splitlines()[-1])
-    assert 15 < float(re.findall("slower than the others, by (.*) ms", first.output)[0]) < 40
+    assert "slower than the others, by 20.0 ms" in first.output
 
 
 def test_the_time_that_ddp_waits_for_a_slow_rank_is_measured(run):
@@ -112,6 +112,12 @@ def test_averaging_begins_soon_after_the_link_has_become_slow(run):
     assert "would save little" in first.output
     assert 140 < first.result["stats"]["lasgd/averaged_steps"] < 150
     assert first.result["loss"] < 1.05 * run("plain", None)[0].result["loss"]
+
+
+def test_averaging_that_is_no_faster_ends_with_equal_weights(run):
+    first, second = run("short", AVERAGING_S="0.2")
+    assert re.search("continuing as exact DDP.*averaged steps were no faster", first.output)
+    assert first.result == second.result
 
 
 def test_fixed_shards_of_a_small_data_set_are_no_unlike_data(run):

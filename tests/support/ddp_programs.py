@@ -1,7 +1,8 @@
 """Small programs for DistributedDataParallel: `ddp_programs.py NAME` runs the function NAME.
 
 With LINK_BYTES_PER_S, lasgd believes that it has measured this link, and that exact passes wait for
-it. The kernel limits the rounds to it, whereas exact steps keep the speed of loopback.
+it. The kernel limits the rounds to it, whereas exact steps keep the speed of loopback. The choice
+sees only simulated durations, so it does not depend on the load of the machine.
 Each rank prints a line of JSON.
 """
 
@@ -34,6 +35,7 @@ from lasgd.runtime.membership.broadcast import digest
 
 RANK = int(os.environ["RANK"])
 STEP_S = float(os.environ.get("STEP_S", 0.01))
+AVERAGING_S = float(os.environ.get("AVERAGING_S", 0))  # what it adds to a simulated step
 CENTERS = torch.randn(60, 24, generator=torch.Generator().manual_seed(7))
 OWN = torch.Generator().manual_seed(100 + RANK)
 
@@ -96,6 +98,10 @@ def plain():
     return Training().run()
 
 
+def short():
+    return Training(steps=100).run()
+
+
 def sgd_with_batch_norm():
     torch.manual_seed(RANK)  # DDP begins with the weights of rank 0
     module = mlp().insert(1, nn.BatchNorm1d(96))
@@ -146,8 +152,9 @@ def unused_parameters():
 
 
 def slow_rank():
-    result = Training().run(lambda step: time.sleep(2 * STEP_S * RANK))
-    return result | {"stats": lasgd.stats()}
+    global STEP_S
+    STEP_S *= 1 + 2 * RANK
+    return Training().run() | {"stats": lasgd.stats()}
 
 
 def one_rank_overflows():
@@ -714,20 +721,21 @@ def link_cost():
     return AllReduceCost(1e-4, float(os.environ["LINK_BYTES_PER_S"]))
 
 
-def with_waits_for_the_link(timer, kind, end_iteration=IterationTimer.end_iteration):
+def end_simulated_iteration(timer, kind, end_iteration=IterationTimer.end_iteration):
     used = [each for each in coordinator()._reductions if each.first_forward_s is not None]
     sizes = [each.gradient_bytes for each in used]
     wait_s = link_cost().duration_s(sum(sizes))
-    return [
-        IterationTimes(STEP_S + wait_s, wait_s, "exact") if times.kind == "exact" else times
-        for times in end_iteration(timer, kind)
-    ]
+    simulated = {
+        "exact": IterationTimes(STEP_S + wait_s, wait_s, "exact"),
+        "averaged": IterationTimes(STEP_S + AVERAGING_S, 0.0, "averaged"),
+    }
+    return [simulated.get(times.kind, times) for times in end_iteration(timer, kind)]
 
 
-def main(program, end_iteration=with_waits_for_the_link):
+def main(program):
     if os.environ.get("LINK_BYTES_PER_S", "real") != "real":
         Handshake.wait_cost = lambda handshake: link_cost()
-        IterationTimer.end_iteration = end_iteration
+        IterationTimer.end_iteration = end_simulated_iteration
     dist.init_process_group(
         "gloo", os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
     )

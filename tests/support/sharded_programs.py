@@ -25,7 +25,6 @@ from torch.utils.checkpoint import checkpoint
 import ddp_programs
 import lasgd
 from ddp_programs import RANK, STEP_S, batch, mlp
-from lasgd.ddp.timing import IterationTimes
 from lasgd.runtime.membership.broadcast import digest
 
 MACHINE = int(os.environ["GROUP_RANK"])
@@ -489,13 +488,5 @@ def zero_checkpoint():
     return train_zero(engine)
 
 
-def with_simulated_steps(timer, kind):
-    """Simulates averaged iterations too. On a busy machine, real ones outlast simulated waits."""
-    return [
-        IterationTimes(STEP_S, 0.0, "averaged") if times.kind == "averaged" else times
-        for times in ddp_programs.with_waits_for_the_link(timer, kind)
-    ]
-
-
 if __name__ == "__main__":
-    ddp_programs.main(globals()[sys.argv[1]], with_simulated_steps)
+    ddp_programs.main(globals()[sys.argv[1]])
