@@ -62,8 +62,8 @@ def assert_replicas_equal(ranks: list[Rank]) -> None:
     ],
 )
 def test_every_rank_averages_its_shards_and_the_model_is_as_good_as_the_plain_one(run, name):
-    # The simulated waits are too short for the steps of the other programs.
-    ranks = run(name, LASGD_DDP="auto" if name == "fsdp" else "averaging")
+    # The adapters' gradients are so small that their wait would be noticed only late.
+    ranks = run(name, LASGD_DDP="averaging" if name == "adapters" else "auto")
     assert_as_good(ranks[0].result, run(name, None)[0].result)
     assert ranks[0].output.startswith(FIRST_LINE) and "exact" not in ranks[0].output
     assert all(rank.result["averaged"] > 60 and rank.result["sent"] for rank in ranks)
@@ -101,6 +101,14 @@ def test_a_divisor_of_the_gradients_refers_to_all_ranks(run, machines):
 
 def test_the_first_machines_weights_reach_a_model_that_is_unsharded_before_its_forward_pass(run):
     assert_replicas_equal(run("prefetched", FAST))
+
+
+@pytest.mark.parametrize("mode", ["exact", "averaging"])
+def test_weights_that_rank_0_loads_reach_all_machines_at_any_time(run, mode):
+    plain = run("loaded_on_rank_0", None)[0].result
+    for rank in run("loaded_on_rank_0", LASGD_DDP=mode):
+        assert rank.result["early_copy"] == plain["early_copy"]
+        assert_as_good(rank.result, plain)
 
 
 def test_the_programs_own_hook_is_called_after_an_exact_all_reduce(run):
@@ -241,6 +249,14 @@ def test_the_process_of_async_save_writes_the_first_machines_replica(run):
 def test_with_node_local_storage_each_machine_saves_and_loads_its_own_replica(run):
     for rank in run("zero_node_local_storage", LASGD_DDP="averaging"):
         assert rank.result["digest"] == rank.result["saved"]
+
+
+@needs_deepspeed
+def test_zero_3_says_that_it_saves_the_client_state_of_the_first_machine_only(run):
+    ranks = run("zero_client_state")
+    before, after = ranks[0].output.split("with a client_state")
+    assert "client_state" not in before and "only the first machine's client_state" in after
+    assert [rank.result["rank"] for rank in ranks] == [0, 1, 0, 1]
 
 
 def read_checkpoint(name: str, folder: Path) -> dict:

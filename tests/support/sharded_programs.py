@@ -19,6 +19,7 @@ from torch.distributed._composable.fsdp import fully_shard as composable_fully_s
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import distribute_tensor
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
@@ -261,6 +262,28 @@ def prefetched():
     return train(model, 3)
 
 
+def loaded_on_rank_0():
+    """Loads weights that only rank 0 has, before the first forward pass and after some steps."""
+    model = shard(mlp())
+
+    def load(seed):
+        torch.manual_seed(seed)
+        state = {}
+        for name, shards in model.state_dict().items():
+            whole = torch.randn(shards.shape) * (0.1 if RANK == 0 else 100)
+            state[name] = distribute_tensor(whole, shards.device_mesh, shards.placements)
+        model.load_state_dict(state)
+
+    def may_step(step):
+        if step == 30:
+            load(seed=2)
+        return True
+
+    load(seed=1)
+    early_copy = digest(model[0].weight.full_tensor())
+    return train(model, may_step=may_step) | {"early_copy": early_copy}
+
+
 def saved_by_a_process():
     from torch.distributed.checkpoint.state_dict_saver import AsyncCheckpointerType
 
@@ -447,6 +470,16 @@ def zero_node_local_storage():
     train_zero(engine, 25)
     engine.load_checkpoint(f"disk{MACHINE}", "best")
     return result(engine) | {"saved": saved["digest"]}
+
+
+def zero_client_state():
+    import_deepspeed()
+    engine = zero_engine(zero_config(3))
+    train_zero(engine, 2)
+    engine.save_checkpoint("saved", "plain")
+    print("with a client_state", flush=True)
+    engine.save_checkpoint("saved", "own", {"rank": RANK})
+    return {"rank": engine.load_checkpoint("saved", "own")[1]["rank"]}
 
 
 def zero_unlike_data():

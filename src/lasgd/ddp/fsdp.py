@@ -119,6 +119,7 @@ class _ShardedModule:
         for module in modules:
             module._lasgd_hooks = self
             module.register_forward_pre_hook(self._before_forward, prepend=True)
+            module.register_load_state_dict_post_hook(self._after_load)
             module.set_all_reduce_hook = self._set_program_hook
             # PyTorch has renamed this method.
             module.set_gradient_divide_factor = self._set_divide_factor
@@ -144,6 +145,19 @@ class _ShardedModule:
         """Stands in for the method that sets the divisor of the gradients' sum over all ranks."""
         self._scale = dist.get_world_size() / factor
 
+    def _after_load(self, *_: Any) -> None:
+        # While the machines average, the runtime notices the write, and takes the first machine's.
+        if self.root is self and not self._grid.coordinator.monitor.engine:
+            self._wait_first_machine()
+
+    def _wait_first_machine(self) -> None:
+        """Gives the model the first machine's weights, since only rank 0 may have loaded them."""
+        # After a call of `unshard`, the modules hold gathered copies instead of the shards.
+        for module in self._modules.modules():
+            if "_lasgd_hooks" in vars(module):
+                module.reshard()  # pyright: ignore[reportCallIssue]
+        self._grid.wait_first_machine(map(local_tensor, self._modules.parameters()))
+
     @torch._disable_dynamo
     def _before_forward(self, *_: Any) -> None:
         # Activation checkpointing repeats forward passes within the backward pass.
@@ -154,11 +168,7 @@ class _ShardedModule:
         grid = self._grid
         if not self._has_run:  # the program has created or loaded its weights by now
             self._has_run = True
-            # After a call of `unshard`, the modules hold gathered copies instead of the shards.
-            for module in self._modules.modules():
-                if "_lasgd_hooks" in vars(module):
-                    module.reshard()  # pyright: ignore[reportCallIssue]
-            grid.wait_first_machine(map(local_tensor, self._modules.parameters()))
+            self._wait_first_machine()
         if not torch.is_grad_enabled():
             return
         if devices.has_streams(grid.device):

@@ -111,7 +111,8 @@ def _wait_new_grid(device: torch.device, shards: int, fast_bytes_per_s: float) -
     if shards > sizes[0]:
         line += (
             f". That needs more memory per GPU than the program's {shards} shards. "
-            "LASGD_DDP=off leaves the program as it is"
+            "A sum over all ranks, as in a hand-written gradient norm, now counts each shard once "
+            "per machine. LASGD_DDP=off leaves the program as it is"
         )
     modes.mark_explained()
     coordinator.monitor.is_sharded = True

@@ -63,11 +63,13 @@ def install(deepspeed: Any) -> None:
     deepspeed.comm.broadcast = functools.partial(_broadcast, deepspeed.comm.broadcast)
 
 
-def _with_arguments(deepspeed: Any, original: Callable, replacement: Callable) -> Callable:
+def _with_arguments(context: Any, original: Callable, replacement: Callable) -> Callable:
+    """Returns a stand-in for `original`, which passes its arguments to `replacement` by name."""
+
     @functools.wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
         arguments = inspect.signature(original).bind(*args, **kwargs).arguments
-        return replacement(deepspeed, original, arguments)
+        return replacement(context, original, arguments)
 
     return call
 
@@ -221,9 +223,21 @@ def _initialize_within_machine(
     # The machines would write to the same files, unless each has its own storage.
     if dist.get_rank() != grid.ranks[0] and not engine.use_node_local_storage():
         engine.save_zero_checkpoint = engine.save_non_zero_checkpoint = False
+    # In the other stages, the plain program also saves only the `client_state` of rank 0.
+    if plain.zero_optimization_stage == 3 and not engine.use_node_local_storage():
+        engine.save_checkpoint = _with_arguments(grid, engine.save_checkpoint, _save_checkpoint)
     if hasattr(optimizer, "step"):  # a reference model has no optimizer
         _ZeroHooks(engine, grid)
     return engine, optimizer, engine.training_dataloader, scheduler
+
+
+def _save_checkpoint(grid: Grid, original: Callable, arguments: dict[str, Any]) -> Any:
+    if arguments.get("client_state"):
+        grid.coordinator.monitor.say(
+            "the checkpoint has only the first machine's client_state, which the other machines "
+            "will load too. Save a rank's own random state or data position in a file of its own"
+        )
+    return original(**arguments)
 
 
 def _describe_groups(grid: Grid) -> SimpleNamespace:
