@@ -50,7 +50,7 @@ def missed_count(cited: Mapping[str, Result]) -> str:
     """Counts those bars, for a page that links to their table."""
     missed = sum(len(find_missed_bars(result)) for result in cited.values())
     total = sum(len(result["bars"]) for result in cited.values())
-    return paragraph(f"The benchmarks that this page cites miss {missed} of their {total} bars.")
+    return paragraph(f"The benchmarks that this page cites miss {missed} of their {total} targets.")
 
 
 SUMMARIES = {"missed_bars": missed_bars, "missed_count": missed_count}

@@ -150,6 +150,7 @@ def test_a_run_folder_that_cannot_be_written_costs_one_warning(run):
     first, _ = run("plain", LASGD_RUN="/dev/null/run")
     assert_averaged(first, run("plain", None)[0])
     assert first.output.count("/dev/null/run") == 1
+    assert "nothing is recorded in LASGD_RUN: /dev/null/run cannot be used" in first.output
 
 
 def test_one_switch_leaves_the_optimizer_as_it_is(run):

@@ -104,7 +104,10 @@ def check_export(arguments: list[str]) -> None:
 def check_slow_link(arguments: list[str]) -> None:
     mbit, program, *rest = arguments
     assert mbit.isdigit()
-    CHECKS[program](rest)
+    if program == "lasgd":
+        check_lasgd(rest)
+    else:  # the user's own program, which the script passes on
+        check_lasgd(["run", "--", program, *rest])
 
 
 CHECKS = {

@@ -65,7 +65,7 @@ class _ReflowingFormatter(DefaultFormatter):
 
 app = App(
     name="lasgd",
-    help="Train one PyTorch model on many unequal machines without any of them ever waiting.",
+    help="Train one PyTorch model on several machines without waiting for the network.",
     version=__version__,
     help_format="plaintext",
     help_formatter=_ReflowingFormatter(),

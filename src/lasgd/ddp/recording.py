@@ -40,7 +40,8 @@ class DdpRecorder(ProgressRecorder):
                 check_trackers([name])
                 logger.add_sink(TrackerSink(name, list, self.folder, settings))
         except LasgdError as error:
-            self._warn_once(f"{str(error).rstrip('.')}. Training continues")
+            reason = str(error).removeprefix("run: ").rstrip(".")  # `run` is an option of `attach`
+            self._warn_once(f"{reason}. Training continues")
         logger.start()
 
     def stop_logging(self) -> None:
@@ -72,4 +73,7 @@ class DdpRecorder(ProgressRecorder):
     def _warn_once(self, message: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self._monitor.say(f"the run cannot be recorded completely: {message}")
+            if self._logger is None:
+                self._monitor.say(f"nothing is recorded in LASGD_RUN: {message}")
+            else:
+                self._monitor.say(f"the run cannot be recorded completely: {message}")
