@@ -264,22 +264,23 @@ def prefetched():
 
 def loaded_on_rank_0():
     """Loads weights that only rank 0 has, before the first forward pass and after some steps."""
-    model = shard(mlp())
+    with torch.device("meta"):
+        model = shard(mlp())
 
-    def load(seed):
+    def load(seed, assign=False):
         torch.manual_seed(seed)
         state = {}
         for name, shards in model.state_dict().items():
             whole = torch.randn(shards.shape) * (0.1 if RANK == 0 else 100)
             state[name] = distribute_tensor(whole, shards.device_mesh, shards.placements)
-        model.load_state_dict(state)
+        model.load_state_dict(state, assign=assign)
 
     def may_step(step):
         if step == 30:
             load(seed=2)
         return True
 
-    load(seed=1)
+    load(seed=1, assign=True)  # as Accelerate does
     early_copy = digest(model[0].weight.full_tensor())
     return train(model, may_step=may_step) | {"early_copy": early_copy}
 
