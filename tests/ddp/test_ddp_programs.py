@@ -13,6 +13,7 @@ from simulated_devices import needs_simulated_device
 from two_hosts import two_hosts
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.smoke]
+pytestmark.append(pytest.mark.timeout(900))
 
 PROGRAMS = str(Path(__file__).parents[1] / "support" / "ddp_programs.py")
 

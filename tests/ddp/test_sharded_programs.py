@@ -22,8 +22,6 @@ needs_deepspeed = pytest.mark.skipif(
 smoke = pytest.mark.smoke
 
 PROGRAMS = Path(__file__).parents[1] / "support" / "sharded_programs.py"
-TIMEOUT_S = 600
-"""Only against hangs. DeepSpeed compiles its optimizers, which takes minutes beside other tests."""
 FIRST_LINE = "lasgd: each machine holds one replica of the model, sharded over its 2 ranks"
 FALLBACK = "continuing as exact hybrid sharding"
 
@@ -33,9 +31,7 @@ def run(tmp_path):
     """Runs a program on two machines of two ranks. A `link` of None means the plain program."""
 
     def run(name, link=SLOW, machines=(0, 0, 1, 1), **variables) -> list[Rank]:
-        return run_program(
-            PROGRAMS, name, tmp_path, link, machines, timeout_s=TIMEOUT_S, **variables
-        )
+        return run_program(PROGRAMS, name, tmp_path, link, machines, **variables)
 
     return run
 

@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from warm_python import Python
 
-TIMEOUT_S = 240
+TIMEOUT_S = 600
+"""Only against hangs. Beside other tests, a program takes minutes, most of all if it compiles."""
 SLOW = "4e5"  # bytes per second, so that an all-reduce takes about ten steps
 FAST = "1e10"
 
@@ -34,7 +35,6 @@ def run_program(
     link: str | None,
     machines: Sequence[int],
     awaited: int | None = None,
-    timeout_s: float = TIMEOUT_S,
     **variables: str,
 ) -> list[Rank]:
     """Runs a program on ranks with these `machines`. A `link` of None means the plain program."""
@@ -51,5 +51,5 @@ def run_program(
             (folder / str(rank)).unlink(missing_ok=True)
             processes.append(Python(*command, cwd=folder, environment=own, out=folder / str(rank)))
             cleanup.callback(processes[-1].close)
-        codes = [process.wait(timeout_s) for process in processes[:awaited]]
+        codes = [process.wait(TIMEOUT_S) for process in processes[:awaited]]
     return [Rank(code, (folder / str(rank)).read_text()) for rank, code in enumerate(codes)]
