@@ -104,6 +104,7 @@ def test_weights_that_rank_0_loads_reach_all_machines_at_any_time(run, mode):
     plain = run("loaded_on_rank_0", None)[0].result
     for rank in run("loaded_on_rank_0", LASGD_DDP=mode):
         assert rank.result["early_copy"] == plain["early_copy"]
+        assert (rank.result["averaged"] > 140) == (mode == "averaging")
         assert_as_good(rank.result, plain)
 
 

@@ -2,7 +2,7 @@
 
 With LINK_BYTES_PER_S, lasgd believes that it has measured this link, and that exact passes wait for
 it. The kernel limits the rounds to it, whereas exact steps keep the speed of loopback. The choice
-sees only simulated durations, so it does not depend on the load of the machine.
+sees simulated iterations, so only its estimate at the first pass depends on the machine's load.
 Each rank prints a line of JSON.
 """
 

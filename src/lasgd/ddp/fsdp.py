@@ -27,7 +27,8 @@ def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) 
 
     The replicas all-reduce their gradients, which is hybrid sharding, while that costs little.
     Otherwise each machine takes local steps, and every rank averages its shards in the background,
-    as `lasgd.DistributedDataParallel` does. See docs/how-to/sharded.md.
+    as `lasgd.DistributedDataParallel` does. All ranks must call the model's `load_state_dict`,
+    because it passes the first machine's weights on. See docs/how-to/sharded.md.
 
     Args:
         module: A module or a list of modules. All further arguments keep their meaning.
