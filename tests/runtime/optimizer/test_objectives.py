@@ -114,6 +114,56 @@ def test_groups_that_step_in_opposite_directions_have_no_outer_momentum(maximize
     assert list(map(override.outer_momentum_of, weights)) == [momentum, momentum]
 
 
+def momenta_after(steps, iteration):
+    """Returns the outer momenta of two optimizers that step together after each `iteration`."""
+    weights = [torch.nn.Parameter(torch.ones(4)) for _ in range(2)]
+    optimizers = [torch.optim.SGD([weight], lr=0.01) for weight in weights]
+    override = HyperparameterOverride(optimizers, lambda: CONDITIONS)
+    for step in range(steps):
+        iteration(*weights, step)
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+    override.close()
+    return set(map(override.outer_momentum_of, weights))
+
+
+def with_all_passes_first(generator, critic, step):
+    (generator @ critic).backward()
+    critic.grad = None
+    (-generator.detach() @ critic).backward()
+
+
+def with_assigned_gradients(generator, critic, step):
+    (generator.grad,) = torch.autograd.grad(generator @ critic, generator)
+    (critic.grad,) = torch.autograd.grad(-generator @ critic, critic)
+
+
+@pytest.mark.parametrize("iteration", [with_all_passes_first, with_assigned_gradients])
+@pytest.mark.parametrize("steps", [1, 2, 5])
+def test_players_that_step_together_after_their_own_passes_have_no_outer_momentum(iteration, steps):
+    assert momenta_after(steps, iteration) == {0}
+
+
+class ScaledGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(context, values, factor):
+        context.factor = factor
+        return values.view_as(values)
+
+    @staticmethod
+    def backward(context, gradient):
+        return context.factor * gradient, None
+
+
+@pytest.mark.parametrize(("slope", "momentum"), [(-0.1, 0), (0.1, MOMENTUM)])
+def test_a_gradient_reversal_that_grows_from_zero_leaves_no_outer_momentum(slope, momentum):
+    def iteration(features, critic, step):
+        (ScaledGradient.apply(features, slope * step) @ critic).backward()
+
+    assert momenta_after(3, iteration) == {momentum}
+
+
 def test_all_ranks_of_attach_notice_a_game_before_their_first_step_boundary():
     def script(machine: Machine) -> set[float]:
         model = torch.nn.ParameterList([torch.ones(8), torch.ones(8)])

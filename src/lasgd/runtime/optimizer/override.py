@@ -160,6 +160,7 @@ class HyperparameterOverride(RuntimeComponent):
     def close(self) -> None:
         """Removes the optimizer hooks. It is safe to call this more than once."""
         self._clipping.close()
+        self.objectives.close()
         for handle in self._handles:
             handle.remove()
         self._handles = []
