@@ -80,7 +80,8 @@ def test_a_run_on_class_folders_states_its_data_and_is_evaluated_on_the_held_out
     said, record = capsys.readouterr().out, read_run(run)
     assert "24 images for training and 6 held out for validation" in said
     assert "no mirroring" in said
-    for options in ([], ["--data", data / "val"]):
+    moved = shutil.copytree(data / "val", tmp_path / "moved")
+    for options in ([], ["--data", data / "val"], ["--data", moved]):
         result = run_json(capsys, "evaluate", run, "--workers", 0, *options)
         assert (result["images"], result["loss"]) == (6, pytest.approx(record.final.loss, rel=1e-5))
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from json import dumps
 from pathlib import Path
@@ -104,14 +105,22 @@ def evaluate(
     classifier, transform = load_classifier(run, model=model)
     trained_on = read_versioned(run / SETTINGS_FILE)["data"]
     source = os.path.expanduser(data or trained_on)
-    images = open_validation(
-        source,
-        vars(classifier)["classes"],
-        transform,
-        was_trained_on=os.path.realpath(source) == os.path.realpath(trained_on),
-    )
-    if images.is_val_held_out:
-        _check_held_out(run, source, images.fingerprint()[VALIDATION_KEY])
+    classes = vars(classifier)["classes"]
+    is_same_path = os.path.realpath(source) == os.path.realpath(trained_on)
+    images = open_validation(source, classes, transform, was_trained_on=is_same_path)
+    # A run that is being extended has no record.
+    has_record = (run / "run.json").exists()
+    held_out = read_run(run).settings.get(VALIDATION_KEY) if has_record else None
+    if images.is_val_held_out and held_out not in (None, images.fingerprint()[VALIDATION_KEY]):
+        raise DataError(
+            f"the images in {source} have changed since the run, so the held-out images would "
+            "include some that the model was trained on. Give --data a folder of other images."
+        )
+    if not is_same_path:
+        with contextlib.suppress(DataError):  # too few images to hold any out
+            moved = open_validation(source, classes, transform, was_trained_on=True)
+            if moved.fingerprint()[VALIDATION_KEY] == held_out:
+                images = moved
     result, skipped = evaluation.evaluate(classifier.to(select_device(device)), images, workers)
     for message in skipped:
         print_error(f"lasgd: skipped {message}")
@@ -124,17 +133,3 @@ def evaluate(
         noun = "held-out image" if images.is_val_held_out else "image"
         counted = f"{format_count(num_images, noun)} of {source}"
         print_line(f"top-1 {result.top1:.2%}, top-5 {result.top5:.2%}, loss {loss} on {counted}")
-
-
-def _check_held_out(run: Path, source: str, fingerprint: str) -> None:
-    """Raises DataError if the run has held out other images than those with this `fingerprint`."""
-    from lasgd.recipe.data.dataset import VALIDATION_KEY
-
-    if not (run / "run.json").exists():  # the run is being extended
-        return
-    # A simulation records no fingerprint.
-    if read_run(run).settings.get(VALIDATION_KEY, fingerprint) != fingerprint:
-        raise DataError(
-            f"the images in {source} have changed since the run, so the held-out images would "
-            "include some that the model was trained on. Give --data a folder of other images."
-        )

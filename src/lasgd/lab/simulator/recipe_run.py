@@ -281,7 +281,9 @@ class SimulatedRun:
             run_state,
             status="finished",
             condition=str(settings.simulated_condition),
-            settings=settings.model_dump(mode="json") | budget_in_samples,
+            settings=settings.model_dump(mode="json")
+            | budget_in_samples
+            | self._data.fingerprint(),
             link_emulation="virtual",
             fragments=len(self._replicas[0].fragments),
             wall_s=time.perf_counter() - self._first_step_s,
