@@ -153,7 +153,9 @@ def test_a_return_to_exact_steps_keeps_the_state_of_the_optimizer(run, optimizer
 # Decisions on the gradient's norm
 
 
-@pytest.mark.parametrize("variables", [pytest.param({}, marks=smoke), {"IS_SHARDED": "1"}])
+@pytest.mark.parametrize(
+    "variables", [pytest.param({}, marks=smoke), {"IS_SHARDED": "1"}, {"IN_TWO_CALLS": "1"}]
+)
 def test_clipping_returns_a_norm_of_the_plain_size(run, variables):
     plain = run("skips_by_norm", None, **variables)[0].result
     own = run("skips_by_norm", **variables)[0].result

@@ -72,6 +72,8 @@ def sums_of_shards():
     sums["program's mesh"] = summed(sum(squares()), group=mesh.get_group(mesh.ndim - 1))
     own_mesh = model[0].weight.device_mesh
     sums["parameter's mesh"] = summed(sum(squares()), group=own_mesh.get_group(own_mesh.ndim - 1))
+    private = model[0].weight.grad._local_tensor.square().sum()
+    sums["private"] = summed(private, group=own_mesh.get_group(own_mesh.ndim - 1))
     sums["functional"] = functional.all_reduce(sum(squares()), "sum", dist.group.WORLD).item()
     sums["like a shard"] = summed(gradients[0].new_tensor(3.0))
     first = gradients[0]
@@ -118,9 +120,12 @@ def sums_of_shards():
 def other_collectives_of_shards():
     """Returns the error of each collective, or ""."""
     model = shard(mlp(outputs=8))
-    loss_of(model).backward()
+    loss = loss_of(model)
+    loss.backward()
     local = model[0].weight.grad.to_local()
+    own_mesh = model[0].weight.device_mesh
     calls = {
+        "numpy": lambda: dist.all_reduce(torch.tensor(abs(local.numpy()).sum() / 7)),
         "gather": lambda: dist.all_gather([local.clone() for _ in range(WORLD_SIZE)], local),
         "flat": lambda: dist.all_gather_single(
             torch.empty(WORLD_SIZE * local.numel()),
@@ -133,6 +138,7 @@ def other_collectives_of_shards():
         "norms": lambda: dist.all_gather_single(torch.empty(WORLD_SIZE), local.norm().view(1)),
         "compiled": lambda: dist.all_reduce(torch.compile(torch.sum, backend="aot_eager")(local)),
         "untraceable": lambda: dist.all_reduce(torch.tensor(local.abs().sum().item() / 7)),
+        "loss": lambda: dist.all_reduce(loss.detach(), group=own_mesh.get_group()),
     }
     errors = dict.fromkeys(calls, "")
     for name, call in calls.items():
@@ -394,6 +400,9 @@ def skips_by_norm():
         loss_of(model).backward()
         if "BY_HAND" in os.environ:
             norm = torch.stack([each.grad.norm() for each in model.parameters()]).norm()
+        elif "IN_TWO_CALLS" in os.environ:
+            norm = nn.utils.get_total_norm([each.grad for each in model.parameters()])
+            nn.utils.clip_grads_with_norm_(model.parameters(), 1.0, norm)
         else:
             norm = clip_grad_norm_(model.parameters(), 1.0)
         norms.append((norm.full_tensor() if is_sharded else norm).item())

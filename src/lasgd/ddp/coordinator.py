@@ -158,6 +158,11 @@ class Coordinator:
         """Whether no wrapper of the current training takes local steps, or has yet to recover."""
         return not any(each.is_averaged or each.has_drifted for each in self._reductions)
 
+    def has_gradient_among(self, tensors: Iterable[Tensor]) -> bool:
+        """Returns whether any of the tensors is the gradient of a wrapper's parameter."""
+        ids = set(map(id, tensors))
+        return any(id(each.grad) in ids for one in self._reductions for each in one.parameters)
+
     def read_norm_ratio(self, parameters: int, gradients: Iterable[Tensor]) -> float:
         """Returns the factor by which the norm of these gradients would be smaller under DDP."""
         return self._norms.read(parameters, gradients) if self._norms else 1.0

@@ -24,6 +24,8 @@ def use_row(grid: Grid, mesh: DeviceMesh) -> None:
     """Gives the `grid` a mesh of its row, in place of the program's `mesh`."""
     names = mesh.mesh_dim_names and mesh.mesh_dim_names[-1:]
     grid.mesh = DeviceMesh.from_group(grid.row, mesh.device_type, mesh_dim_names=names)
+    if grid.own_shards:
+        grid.own_shards.is_row_a_mesh = True
     _install()
 
 

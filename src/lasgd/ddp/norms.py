@@ -101,20 +101,46 @@ class NormRatios:
             self._ratios[parameters].append(float(mean_norm / local_norm))
 
 
-def scale_returned_norms(read_ratio: Callable[[Sequence[Tensor]], float]) -> None:
-    """Multiplies the result of `clip_grad_norm_` by `read_ratio(parameters)`.
+def scale_returned_norms(read_ratio: Callable[[int, Sequence[Tensor]], float]) -> None:
+    """Multiplies what `clip_grad_norm_` and `get_total_norm` return by a ratio.
 
-    The clipping itself keeps using the local norm, as the update rule expects. The function that is
-    replaced is its second half, because the program may have imported the whole by name.
+    `read_ratio` receives the number of parameters, and the tensors whose norm was taken.
+    The clipping itself keeps using the local norm, as the update rule expects.
     """
+    latest_ratio = 1.0  # of `get_total_norm`
 
-    def wrap(clip: Callable) -> Callable:
+    def scale_after_clipping(clip: Callable) -> Callable:
         def clip_and_scale(parameters: Any, max_norm: Any, total_norm: Tensor, *args: Any) -> None:
-            ratio = 1.0 if torch.compiler.is_compiling() else read_ratio(parameters)
+            gradients = [each.grad for each in parameters if each.grad is not None]
+            ratio = 1.0 if torch.compiler.is_compiling() else read_ratio(len(parameters), gradients)
             clip(parameters, max_norm, total_norm, *args)
             if ratio != 1:
                 local_tensor(total_norm).mul_(ratio)
 
         return clip_and_scale
 
-    replace(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", wrap)
+    def scale_result(get_norm: Callable) -> Callable:
+        def get_total_norm(tensors: Any, *args: Any, **kwargs: Any) -> Tensor:
+            nonlocal latest_ratio
+            tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
+            norm = get_norm(tensors, *args, **kwargs)
+            if torch.compiler.is_compiling():
+                return norm
+            latest_ratio = read_ratio(len(tensors), tensors)
+            if latest_ratio != 1:
+                local_tensor(norm).mul_(latest_ratio)
+            return norm
+
+        return get_total_norm
+
+    def clip_by_local_norm(clip: Callable) -> Callable:
+        def clip_grads_with_norm_(parameters: Any, max_norm: float, *args: Any, **kwargs: Any):
+            ratio = 1.0 if torch.compiler.is_compiling() else latest_ratio
+            clip(parameters, max_norm * ratio, *args, **kwargs)
+
+        return clip_grads_with_norm_
+
+    # The program may have imported `clip_grad_norm_` by name, so its second half is replaced.
+    replace(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", scale_after_clipping)
+    replace(torch.nn.utils, "get_total_norm", scale_result)
+    replace(torch.nn.utils, "clip_grads_with_norm_", clip_by_local_norm)

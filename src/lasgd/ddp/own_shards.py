@@ -11,9 +11,11 @@ over ranks on several machines would therefore count each element S / k times.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -21,7 +23,6 @@ from torch._functorch import config as functorch_config
 from torch.utils._pytree import tree_leaves
 
 from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import decode, encode
 from lasgd.ddp import marks, program_calls
 from lasgd.ddp.attributes import replace
 from lasgd.ddp.call_order import ranks_of
@@ -38,6 +39,10 @@ REMEDY = (
     "Each machine holds one replica, so its shards are not those of the plain program. Use the "
     "parameter's device_mesh or full_tensor(), or set LASGD_DDP=off"
 )
+SUM_OVER_ROW = (
+    "the program sums values of its data, such as a loss, over a parameter's device_mesh, which "
+    "spans only this machine. Use the default group or your own mesh, or set LASGD_DDP=off"
+)
 
 
 class OwnShards:
@@ -52,7 +57,10 @@ class OwnShards:
         self._column = dist.get_process_group_ranks(column)
         self._shards = shards
         self._numbers = ShardNumbers()
-        self._sums = 0  # the small sums so far
+        self._sums = Counter[str]()  # the small sums so far, over the world and over the row
+        self._has_read_values = False  # of a shard, as Python numbers or as an array
+        self.is_row_a_mesh = False
+        """Whether the program can take the row for all ranks, as its parameters' `device_mesh`."""
         self._compares = True
         self._arrays: list[weakref.ref[Any]] = []  # of NumPy, which hold shards
         Marked.owner = self
@@ -69,6 +77,7 @@ class OwnShards:
         """Forgets the numbers that the program has taken from its shards."""
         self._numbers.clear()
         self._arrays.clear()
+        self._has_read_values = False
 
     def share(self, value: Any, power: float = 1.0) -> Any:
         """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
@@ -91,8 +100,10 @@ class OwnShards:
         elif plain_value is not None:
             for pair in zip(tensor.flatten().tolist(), plain_value.flatten().tolist(), strict=True):
                 self._numbers.add(function, *pair)
-        elif function == "numpy":
-            self._arrays.append(weakref.ref(result))
+        else:
+            self._has_read_values = True
+            if function == "numpy":
+                self._arrays.append(weakref.ref(result))
 
     def replace_number(self, number: float) -> float:
         """Returns the plain program's value of an operand, such as a shard's size."""
@@ -128,6 +139,8 @@ class OwnShards:
                     self._prepare(tensor, call.name, is_sum, call.group)
         elif call.group is not self._row and any(isinstance(each, Marked) for each in tensors):
             self._require_rows(call.group)
+        elif call.group is self._row and call.name in REDUCTIONS and _reduction_of(call) == "SUM":
+            self._compare_rows(call, tensors[0])
         for tensor in tree_leaves(call.arguments[:1]):
             if isinstance(tensor, Marked):  # the result is no longer this rank's own
                 marks.unmark(tensor)
@@ -196,32 +209,55 @@ class OwnShards:
         """
         if call.group is not dist.group.WORLD or not self._coordinator.calls.is_counted():
             return
-        self._sums += 1
+        self._sums["numbers"] += 1
         tensor = tensors[0]
-        is_suspect = self._numbers.has_fractions and _may_hold_numbers(tensor)
-        if not (is_suspect and self._compares and self._coordinator.has_equal_replicas):
+        is_suspect = self._numbers.has_fractions or self._has_read_values
+        if not (is_suspect and _may_hold_numbers(tensor)):
             return
-        own = [value.hex() for value in tensor.flatten().double().tolist() if value % 1 > 0]
-        peers = self._cluster.peers
-        position = self._column.index(peers.rank)
-        source = self._column[position - 1]
-        target = self._column[(position + 1) % len(self._column)]
-        key = str(self._sums)
-        peers.messenger.send(peers.contacts[target].name, "numbers", key, encode(own))
 
-        def compare() -> None:
-            name = peers.contacts[source].name
-            message = peers.messenger.wait_receive("numbers", key, PEER_WAIT_S, name)
-            self._compares = message is not None  # otherwise only this rank reads its shards
-            if message is None:
-                return
-            other = decode(bytes(message), f"rank {source}", "its numbers", schema=list[str])
-            if set(own) & set(other):
+        def compare(own: list[float], other: list[float]) -> None:
+            if any(value % 1 > 0 for value in set(own) & set(other)):
                 self._refuse(
                     "a sum of Python numbers that lasgd cannot trace. Keep them in tensors"
                 )
 
-        call.afterwards.append(compare)
+        self._compare_with_column(call, "numbers", tensor, compare)
+
+    def _compare_rows(self, call: Call, tensor: Tensor) -> None:
+        """Stops a sum over the parameters' mesh of values that come from data, such as a loss."""
+        if not self.is_row_a_mesh or self._coordinator.is_in_step or not _may_hold_numbers(tensor):
+            return
+        self._sums["rows"] += 1
+
+        def compare(own: list[float], other: list[float]) -> None:
+            if len(own) == len(other) and not np.allclose(own, other, equal_nan=True):
+                raise ConfigurationError(f"rank {self._cluster.rank}: {SUM_OVER_ROW}")
+
+        self._compare_with_column(call, "rows", tensor, compare)
+
+    def _compare_with_column(
+        self, call: Call, kind: str, tensor: Tensor, compare: Callable[[list, list], None]
+    ) -> None:
+        """Passes this rank's values and another machine's to `compare`, if replicas are equal."""
+        if not (self._compares and self._coordinator.has_equal_replicas):
+            return
+        own = tensor.flatten().double().tolist()
+        peers = self._cluster.peers
+        position = self._column.index(peers.rank)
+        source = self._column[position - 1]
+        target = self._column[(position + 1) % len(self._column)]
+        key = str(self._sums[kind])
+        peers.messenger.send(peers.contacts[target].name, kind, key, np.array(own).tobytes())
+
+        def receive() -> None:
+            name = peers.contacts[source].name
+            message = peers.messenger.wait_receive(kind, key, PEER_WAIT_S, name)
+            self._compares = message is not None  # otherwise only this rank makes such sums
+            if message is not None:
+                content = bytes(message)
+                compare(own, np.frombuffer(content, count=len(content) // 8).tolist())
+
+        call.afterwards.append(receive)
 
     def _refuse(self, what: str) -> NoReturn:
         raise ConfigurationError(

@@ -147,10 +147,10 @@ def _wait_coordinator(handshake: Handshake) -> Coordinator | None:
 
 @functools.cache
 def _scale_norms() -> None:
-    def read_ratio(parameters: Sequence[Tensor]) -> float:
-        gradients = (each.grad for each in parameters if each.grad is not None)
+    def read_ratio(parameters: int, tensors: Sequence[Tensor]) -> float:
         for coordinator in _coordinators.values():
-            return coordinator.read_norm_ratio(len(parameters), gradients)
+            if coordinator.has_gradient_among(tensors):
+                return coordinator.read_norm_ratio(parameters, tensors)
         return 1.0
 
     scale_returned_norms(read_ratio)
