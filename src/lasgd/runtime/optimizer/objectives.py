@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Any
 
@@ -25,6 +25,8 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle, unserializable_hook
+
+from lasgd.common.devices import HostCopy
 
 WATCHED_PARAMETERS = 8
 """This many parameters of each optimizer show which backward passes reach it."""
@@ -118,20 +120,21 @@ class BackwardPassProbe:
 class ReversalProbe:
     """Notices an autograd function that returns a negative multiple of the gradient it receives.
 
-    Reading the result synchronizes a GPU, so it only looks before steps 1, 2, 4, 8 and so on.
+    It only looks before steps 1, 2, 4, 8 and so on, and never synchronizes a GPU.
     """
 
     def __init__(self) -> None:
         self._steps = Counter[Optimizer]()
         self._has_found = False
-        self.cosines: list[Tensor] = []
+        self.cosines: deque[HostCopy] = deque()
         """Between the gradients that each function has received and returned, while it looks."""
         _observe_functions()
         _looking.add(self)
 
     def has_found(self, optimizer: Optimizer) -> bool:
         """Counts a step, and returns whether any gradient has been reversed so far."""
-        self._has_found |= any(cosine < -0.999 for cosine in self.cosines)
+        while self.cosines and self.cosines[0].is_complete:
+            self._has_found |= float(self.cosines.popleft().wait()) < -0.999
         self._steps[optimizer] += 1
         self.close()
         if (max(self._steps.values()) + 1).bit_count() == 1 and not self._has_found:
@@ -140,7 +143,6 @@ class ReversalProbe:
 
     def close(self) -> None:
         """Stops looking."""
-        self.cosines = []
         _looking.discard(self)
 
 
@@ -158,7 +160,7 @@ def _observe_functions() -> None:
             first, second = (each.detach().flatten().float() for each in (received[0], returned))
             cosine = first.dot(second) / (first.norm() * second.norm())
             for probe in list(_looking):
-                probe.cosines.append(cosine)
+                probe.cosines.append(HostCopy(cosine))
         return result
 
     BackwardCFunction.apply = apply_and_compare  # pyright: ignore[reportAttributeAccessIssue]
