@@ -23,7 +23,7 @@ import lasgd
 from lasgd.common.protocol import PROTOCOL_VERSION
 from lasgd.communication.network.key_value_service import KeyValueService
 from lasgd.communication.rendezvous.membership_service import MembershipService
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.status import header
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import SHARED_STATISTICS, RankRequestFlags

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.lab.simulator.simulation import (
     SimulationConfig,
     adapt_optimizers,

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.members import HealthIncident
-from lasgd.core.agreement.run_state import EndReason
 from lasgd.core.model.hooks import ReplicaHooks
 from scripted_driver import Point, Ranks, towards, vector
 

@@ -71,7 +71,7 @@ def start(tmp_path):
         yield start
 
 
-HOSTING = "--host 127.0.0.1 --port 0 --invitation-file ../invitation"
+HOSTING = "--bind 127.0.0.1 --port 0 --invitation-file ../invitation"
 
 
 def wait_progress(command: Command, members: int) -> None:

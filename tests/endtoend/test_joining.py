@@ -68,7 +68,7 @@ def test_a_machine_joins_and_another_one_leaves_on_sigterm_with_exit_code_0(tmp_
     def trains(out: Path) -> bool:
         return any(line["rounds"] > 5 for line in read_progress(out))
 
-    hosting = ("--host", "127.0.0.1", "--port", "0", "--invitation-file", "invitation")
+    hosting = ("--bind", "127.0.0.1", "--port", "0", "--invitation-file", "invitation")
     serve = ("-m", "lasgd", "lighthouse")
     with running(Command(*hosting, cwd=tmp_path, command=serve)) as lighthouse:
         wait_until(lambda: "--join invitation" in lighthouse.out, "a command")

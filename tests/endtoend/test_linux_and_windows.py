@@ -50,7 +50,7 @@ def test_lasgd_train_finds_the_same_images_on_both_systems_and_ends_identical(tm
     train = ("train", "--data=../images", "--model=cnn4", "--ranks=1", "--workers=0")
     train += ("--batch-size=2", "--seconds=5", "--evaluations=1", "--out=run")
     train += ("--start-timeout-s=300",)
-    hosting = ("--machines=2", "--host=127.0.0.1", "--port=0", "--invitation-file=../invitation")
+    hosting = ("--machines=2", "--bind=127.0.0.1", "--port=0", "--invitation-file=../invitation")
     with Cluster(tmp_path) as cluster:
         linux = cluster.start("linux", [sys.executable, "-m", "lasgd", *train, *hosting])
         linux.wait_until((tmp_path / "invitation").exists)

@@ -110,7 +110,7 @@ def test_own_loops_on_two_hosts_rendezvous_at_a_lighthouse_regardless_of_master_
             "LASGD_LIGHTHOUSE": f"{first.address}:29600",
         }
         first.start(
-            "-m", "lasgd", "lighthouse", "--host", first.address, "--ranks", "2", **environment
+            "-m", "lasgd", "lighthouse", "--bind", first.address, "--ranks", "2", **environment
         )
         # MASTER_ADDR is what torchrun tells ranks where each host has a torchrun of its own.
         loops = [

@@ -30,7 +30,7 @@ pytestmark = [
     pytest.mark.timeout(600),
 ]
 
-HOSTING = ("--elastic", "--host", "127.0.0.1", "--port", "0")
+HOSTING = ("--elastic", "--bind", "127.0.0.1", "--port", "0")
 
 FAILS_ONCE = """
 import os, sys, time

@@ -28,7 +28,7 @@ def test_lora_lowers_the_loss_of_the_pretrained_model_and_saves_the_adapter(tmp_
     except Exception as error:  # the client raises its own errors and those of its HTTP library
         pytest.skip(f"{MODEL} cannot be downloaded: {error}")
     options = ("--model", model, "--steps", "3", "--batch-size", "1")
-    launcher = ("run", "--ranks", "2", "--host", "127.0.0.1", "--port", "0", str(EXAMPLE))
+    launcher = ("run", "--ranks", "2", "--bind", "127.0.0.1", "--port", "0", str(EXAMPLE))
     command = Command(
         *launcher,
         *options,

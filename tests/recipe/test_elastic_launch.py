@@ -10,8 +10,7 @@ import signal
 import pytest
 
 from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.recipe.launch import DEPARTED_MESSAGE
-from lasgd.storage.run_folder.records import read_run
+from lasgd.storage.run_folder.records import DEPARTED_MESSAGE, read_run
 
 pytestmark = pytest.mark.processes
 

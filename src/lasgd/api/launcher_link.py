@@ -17,7 +17,7 @@ from pathlib import Path
 from lasgd.common.errors import LasgdError
 from lasgd.common.interrupts import exit_on_sigint, signal_handler
 from lasgd.common.rank_state_file import INTERRUPTED, announce_process, withdraw_process
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.training_loop import RankRuntime
 from lasgd.storage.run_folder.model_file import save_model

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import sys
 from collections.abc import Sequence
 
@@ -104,8 +103,6 @@ def _run(tokens: list[str]) -> int:
             return _report_error([message], 2)
     if tokens[:1] == ["run"]:
         tokens = ["run", *run.delimit_command(tokens[1:])]
-    if tokens[:1] in (["run"], ["train"], ["lighthouse"]):
-        tokens = _rename_host_option(tokens)
     try:
         command, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
         if command in _EXTRAS:
@@ -127,14 +124,6 @@ def _run(tokens: list[str]) -> int:
         return 1
     except Exception as error:
         return _report_error([describe_unexpected_error(error)], 1)
-
-
-def _rename_host_option(tokens: list[str]) -> list[str]:
-    """Replaces --host, the earlier name of --bind, except among the arguments of a program."""
-    # An alias would appear in --help, where it is easily confused with --hosts.
-    end = tokens.index("--") if "--" in tokens else len(tokens)
-    options = [re.sub("^--host(?==|$)", "--bind", token) for token in tokens[:end]]
-    return options + tokens[end:]
 
 
 def _format_usage_error(error: CycloptsError) -> list[str]:

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.agreement.end_plan import EndReason
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import (
     AllReduceInput,
     AllReduceMean,

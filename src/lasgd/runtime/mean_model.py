@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 from lasgd.core.tensors.flat_layout import memory_key
 from lasgd.core.update_rule.latest_mean import LatestMean

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from torch import Tensor
 
 from lasgd.common.errors import ConfigurationError, InternalError
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.core.status.header import is_requested
 from lasgd.core.status.rank_counters import RankRequestFlags

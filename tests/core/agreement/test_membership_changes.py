@@ -9,8 +9,9 @@ import torch
 from test_run_state import agree, counters
 from torch import nn
 
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.members import HealthIncident, MembershipChange
-from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.core.model.hooks import ReplicaHooks
 from lasgd.core.model.replica import Replica

@@ -13,7 +13,8 @@ from idle_ranks import Idle, idle_replica
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
 from lasgd.common.errors import InternalError
-from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.agreement.end_plan import EndReason
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import AllReduceMean
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters

@@ -17,7 +17,7 @@ from portable_processes import started
 pytestmark = [pytest.mark.processes, pytest.mark.posix]
 
 RUN = (sys.executable, "-m", "lasgd", "run")
-FIRST = "--machines=2 --host=127.0.0.1 --port=0 --invitation-file=invitation"
+FIRST = "--machines=2 --bind=127.0.0.1 --port=0 --invitation-file=invitation"
 SECOND = "--join=invitation"
 TORCH = "import torch, torch.distributed as dist\n"
 STEP = "torch.optim.SGD([torch.ones(1, requires_grad=True)]).step()\n"

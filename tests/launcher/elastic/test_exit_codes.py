@@ -82,7 +82,7 @@ def run(tmp_path):
 
         def run_both(**environment: str) -> tuple[Command, Command]:
             first = start(
-                "--machines 2 --host 127.0.0.1 --port 0 --invitation-file invitation", environment
+                "--machines 2 --bind 127.0.0.1 --port 0 --invitation-file invitation", environment
             )
             wait_until(lambda: "starting rank 0" in first.out, "the first machine", 60)
             return first, start("--join invitation", environment)

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from lasgd.common.rank_state_file import INTERRUPTED
-from lasgd.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
+from lasgd.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
 from lasgd.launcher.elastic.rank_outcomes import (
     MachineResult,
     RankOutcome,

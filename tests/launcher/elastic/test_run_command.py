@@ -72,7 +72,7 @@ def run(tmp_path):
 
         def start(arguments: str, command=("-m", "lasgd"), **environment: str) -> Command:
             environment |= {"XDG_CACHE_HOME": str(tmp_path / "cache"), "TMPDIR": str(tmp_path)}
-            words = ("run", "--elastic", "--host", "127.0.0.1", "--port", "0", *arguments.split())
+            words = ("run", "--elastic", "--bind", "127.0.0.1", "--port", "0", *arguments.split())
             return stack.enter_context(
                 running(Command(*words, cwd=tmp_path, command=command, **environment))
             )
@@ -189,7 +189,7 @@ def test_a_missing_module_gets_one_line_however_many_ranks_miss_it(run):
 @pytest.mark.skipif(bool(torch.version.cuda or torch.version.hip), reason="PyTorch counts the GPUs")
 def test_the_launcher_does_not_delay_the_program_by_importing_pytorch(tmp_path):
     code = "import sys; from lasgd.__main__ import main; main(); print('torch' in sys.modules)"
-    hosting = "--host=127.0.0.1", "--port=0", "--invitation-file=invitation"
+    hosting = "--bind=127.0.0.1", "--port=0", "--invitation-file=invitation"
     command = [sys.executable, "-c", code, "run", *hosting, "--", sys.executable, "-V"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert "Python 3" in done.stdout, done.stderr

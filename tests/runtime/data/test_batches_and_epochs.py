@@ -14,7 +14,8 @@ import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
 from lasgd.common.errors import ConfigurationError
-from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.agreement.end_plan import EndReason
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.runtime.data.batch_iterator import WARN_AFTER_BATCHES, BatchIterator
 from scripted_driver import vector

@@ -20,7 +20,7 @@ from helpers import (
     values,
 )
 from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices
 

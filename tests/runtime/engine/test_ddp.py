@@ -18,7 +18,7 @@ from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.common.errors import ConfigurationError, DivergenceError, InternalError, PeerError
 from lasgd.communication.transport.gloo import GlooTransport
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink

@@ -24,7 +24,8 @@ from helpers import (
 from lasgd.algorithms import registry
 from lasgd.algorithms.baselines import osgp
 from lasgd.common.errors import ConfigurationError, InternalError, PeerError
-from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.agreement.end_plan import EndReason
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import MessageChannel, Receive, StopResponse
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters

@@ -13,7 +13,8 @@ import torch
 from torch import nn
 
 from lasgd.common.errors import PeerError
-from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.agreement.end_plan import EndReason
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import AllReduceMean, AllReduceResult
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.header import RankStatusField

@@ -24,7 +24,7 @@ from helpers import (
     wait_all,
 )
 from lasgd.common.errors import ConfigurationError
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.runtime.optimizer.override import MAX_BYPASSED_STEPS
 from lasgd.runtime.optimizer.step_hooks import WARN_AFTER_STEPS

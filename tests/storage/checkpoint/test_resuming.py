@@ -157,7 +157,7 @@ def wider_model() -> nn.Module:
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize(
     "problem, words",
-    [("model", "another model"), ("cut", "cannot be read"), ("old", "an earlier version")],
+    [("model", "another model"), ("cut", "cannot be read")],
 )
 def test_a_checkpoint_that_cannot_be_used_gets_an_error_on_all_ranks_and_stays(
     disks, ranks, problem, words
@@ -166,9 +166,6 @@ def test_a_checkpoint_that_cannot_be_used_gets_an_error_on_all_ranks_and_stays(
     [path] = files(disks[0])
     if problem == "cut":
         path.write_bytes(path.read_bytes()[:-100])
-    elif problem == "old":
-        (path.parent / "000001").mkdir()
-        path.rename(path.parent / "000001" / "rank-0-of-1.pt")
     before = files(disks[0])
     for error in launch(
         disks[:ranks], make_model=wider_model if problem == "model" else small_model

@@ -114,12 +114,10 @@ def test_a_damaged_checkpoint_is_named_and_the_previous_one_is_read(tmp_path, da
 
 
 def test_a_checkpoint_of_another_version_is_named_as_that(tmp_path):
-    (tmp_path / "000003").mkdir()
-    (tmp_path / "000003" / "rank-0-of-2.pt").touch()
     save_tensors(tmp_path / "01.safetensors", {}, {"lasgd": "6", "contents": json.dumps({})})
-    checkpoint, [later, earlier] = read_newest(tmp_path)
+    checkpoint, [problem] = read_newest(tmp_path)
     assert checkpoint is None
-    assert "not a checkpoint of this version" in later and "an earlier version" in earlier
+    assert "not a checkpoint of this version" in problem
 
 
 def test_an_older_checkpoint_does_not_take_the_place_of_one_in_a_newer_format(tmp_path):

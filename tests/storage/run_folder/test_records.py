@@ -13,6 +13,7 @@ import stat
 import pytest
 
 from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.storage.run_folder.file_utils import atomic_write
 from lasgd.storage.run_folder.records import (
     EvalResult,
     HealthEvent,
@@ -20,7 +21,6 @@ from lasgd.storage.run_folder.records import (
     RunRecord,
     StalenessSummary,
     append_metrics,
-    atomic_write,
     environment,
     read_lines,
     read_run,

@@ -213,7 +213,7 @@ class RealCluster:
             options += [
                 "--machines",
                 waits_for,
-                "--host",
+                "--bind",
                 "127.0.0.1",
                 "--port",
                 0,

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from lasgd.algorithms import registry
 from lasgd.common import devices
 from lasgd.common.errors import ConfigurationError, DivergenceError
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.lab.simulator.simulation import (
     ModelSize,

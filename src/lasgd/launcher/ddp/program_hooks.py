@@ -103,7 +103,8 @@ class _ProgramHooks:
             self._original(**arguments)
             return
 
-        from lasgd.communication.backend.initialization import BACKEND, GroupFactory
+        from lasgd.communication.backend.functions import BACKEND
+        from lasgd.communication.backend.initialization import GroupFactory
 
         self._backend = arguments.get("backend")
         factory = GroupFactory(launch, self._backend, timeout)

@@ -27,8 +27,7 @@ from lasgd.communication.network.sockets import format_address, parse_address
 from lasgd.launcher.network.reachability import SYSTEMS, WSL_NAT, UnreachableError, explain
 from lasgd.system import files
 
-INVITATION = re.compile(r"lasgd-(?:\d[\w.+]{0,30}-)?([A-Z2-7]{20,})", re.ASCII)
-"""Matches an invitation, also of earlier versions, which have a number between two hyphens."""
+INVITATION = re.compile(r"lasgd-[A-Z2-7]{20,}")
 PROMPT = "-"
 """The value of --join that reads the invitation from the standard input."""
 MAX_FILE_BYTES = 2**14
@@ -98,8 +97,8 @@ class Invitation(NamedTuple):
         if invitation is not None:
             return invitation
         raise ConfigurationError(
-            f"{source}: the invitation is incomplete or mistyped, comes from an older version of "
-            "lasgd, or its file does not exist. Copy all of it from the first machine"
+            f"{source}: the invitation is incomplete or mistyped, or its file does not exist. "
+            "Copy all of it from the first machine"
         )
 
     @staticmethod

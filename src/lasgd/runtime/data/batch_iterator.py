@@ -12,7 +12,8 @@ from typing import Any, TypedDict, TypeVar
 
 from lasgd.common.errors import ConfigurationError
 from lasgd.common.protocol import Count
-from lasgd.core.agreement.run_state import EndReason, SharedRunState
+from lasgd.core.agreement.end_plan import EndReason
+from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.samples.ranges import count
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.runtime.data.sampler import ElasticSampler, RepeatedLoader, find_sampler

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from typing import Any
 
 from lasgd.common.errors import DivergenceError, InternalError
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.collectives.requests import (
     AllReduceMean,
     Answer,

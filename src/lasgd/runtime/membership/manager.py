@@ -35,10 +35,11 @@ import torch
 from lasgd.common.errors import MalformedMessageError, PeerError
 from lasgd.common.protocol import Count, decode, decode_all, encode, require
 from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.rendezvous.lighthouse_client import MODEL_LOST_MESSAGE
+from lasgd.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.members import MembershipTransition, MemberSyncState, plan_transition
 from lasgd.core.agreement.round_plan import MAX_DEPARTURE_S
-from lasgd.core.agreement.run_state import EndReason, RunStateDict, SharedRunState, check_run_state
+from lasgd.core.agreement.run_state import RunStateDict, SharedRunState, check_run_state
 from lasgd.core.collectives.requests import (
     AllReduceInput,
     AllReduceMean,

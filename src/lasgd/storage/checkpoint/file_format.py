@@ -167,8 +167,6 @@ def read_checkpoint(path: Path) -> Checkpoint:
 
 
 def _read(path: Path) -> Checkpoint:
-    if path.suffix == ".pt":
-        raise ValueError("an earlier version of lasgd has saved it, in another format")
     with safetensors.safe_open(path, framework="pt") as file:
         metadata = file.metadata() or {}
         version = metadata.get("lasgd", "")

@@ -17,7 +17,7 @@ from typing import Any
 
 from lasgd.common.errors import ConfigurationError, LasgdError, escape_controls
 from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.core.agreement.run_state import EndReason
+from lasgd.core.agreement.end_plan import EndReason
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 from lasgd.runtime.training_loop import RankRuntime

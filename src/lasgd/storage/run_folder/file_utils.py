@@ -46,6 +46,4 @@ def atomic_write(path: Path) -> Iterator[Path]:
 
 def find_checkpoints(folder: Path) -> list[Path]:
     """Returns the checkpoints in `folder`, ordered by their samples."""
-    # One file of the earlier format is listed, so that such a run is refused and not started anew.
-    outdated = sorted(folder.glob("*/rank-*-of-*.pt"))[-1:]
-    return outdated + sorted(folder.glob("0*.safetensors"))
+    return sorted(folder.glob("0*.safetensors"))
