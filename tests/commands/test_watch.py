@@ -39,7 +39,7 @@ def test_a_pipe_gets_plain_lines_and_at_the_end_the_summary(tmp_path, capsys, mo
     monkeypatch.setattr(module.time, "sleep", next_second)
     assert main(["watch", str(tmp_path)]) == 0
     said = capsys.readouterr().out
-    assert "50%, 960 samples, 0:00:10 left" in said and "\x1b" not in said
+    assert "50%, 960 samples, 10.0 s left" in said and "\x1b" not in said
     assert "finished" in said
 
 

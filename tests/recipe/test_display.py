@@ -29,7 +29,7 @@ def shown(folder, is_terminal: bool, polls: int = 1) -> str:
 
 def test_a_log_gets_plain_lines_and_each_warning_once(tmp_path):
     write_state(tmp_path, notes=["the [link] is slow"])
-    line = "50%, 960 samples, 0:00:10 left, 96 samples/s, loss 0.5000, 9 rounds in fp32\n"
+    line = "50%, 960 samples, 10.0 s left, 96 samples/s, loss 0.5000, 9 rounds in fp32\n"
     assert shown(tmp_path, is_terminal=False, polls=2) == "! the [link] is slow\n" + 2 * line
 
 

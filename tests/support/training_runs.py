@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.storage.run_folder.file_utils import find_checkpoints
 from lasgd.storage.run_folder.records import RunRecord, read_run
+from lasgd.storage.run_folder.versions import find_checkpoints
 from ports import free_port
 from warm_python import Python
 

@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import runpy
 import sys
 from pathlib import Path
 
 from lasgd.common.errors import LasgdError
 from lasgd.ddp import patching
 from lasgd.ddp.notices import report
+from lasgd.system.programs import run_module, run_script
 
 
 def main() -> None:
@@ -55,14 +55,12 @@ def _run(arguments: list[str]) -> None:
             # Looking for a submodule would import its package before `sys.argv` is set.
             if importlib.util.find_spec(module.partition(".")[0]) is None:
                 sys.exit(f"lasgd: the module {module} does not exist. Install it on this machine")
-            sys.argv = arguments[1:]
-            runpy.run_module(module, run_name="__main__", alter_sys=True)
+            run_module(arguments[1:])
         case [script, *_]:
             if not Path(script).exists():
                 sys.exit(f"lasgd: the script {script} does not exist. For a module, use -m MODULE")
-            sys.argv = arguments
-            sys.path[0] = str(Path(script).resolve().parent)
-            runpy.run_path(str(Path(script).absolute()), run_name="__main__")
+            del sys.path[0]  # the working directory, which only `python -m` adds
+            run_script(arguments)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lasgd.common.errors import format_count, format_ranks
+from lasgd.ddp.notices import format_duration
 from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.storage.run_folder.progress import HEARTBEAT_TIMEOUT_S, read_state
 from lasgd.storage.run_folder.records import RunRecord, read_run
@@ -144,12 +145,6 @@ def rank_table(rows: Sequence[Mapping[str, str]]) -> Table:
     if len(rows) > MAX_ROWS:
         table.caption = f"and {len(rows) - MAX_ROWS:,} more ranks"
     return table
-
-
-def format_duration(seconds: float) -> str:
-    """Formats seconds as h:mm:ss, such as `0:01:05`. Hours may exceed 24."""
-    total = max(0, round(seconds))
-    return f"{total // 3600}:{total // 60 % 60:02d}:{total % 60:02d}"
 
 
 def format_number(value: float | None, style: str) -> str:

@@ -29,8 +29,8 @@ from lasgd.selftest.reporting import (
     Blame,
     RankResults,
 )
-from lasgd.storage.run_folder.file_utils import atomic_write
 from lasgd.system import signals
+from lasgd.system.files import atomic_write
 from lasgd.system.process_trees import die_with_parent
 
 

@@ -17,7 +17,7 @@ from lasgd.storage.checkpoint.saving import CheckpointSaver
 from lasgd.storage.checkpoint.script_state import ScriptState
 from lasgd.storage.checkpoint.transfer import wait_newest
 from lasgd.storage.recording.trackers import Tracker, TrackerSink, check_trackers
-from lasgd.storage.run_folder.file_utils import find_checkpoints
+from lasgd.storage.run_folder.versions import find_checkpoints
 
 if TYPE_CHECKING:
     from lasgd.storage.recording.recorder import Recorder

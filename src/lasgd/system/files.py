@@ -10,6 +10,7 @@ import contextlib
 import errno
 import hashlib
 import os
+import secrets
 import sys
 import tempfile
 import time
@@ -18,6 +19,7 @@ from pathlib import Path
 
 import platformdirs
 
+from lasgd.common.errors import LasgdError
 from lasgd.system import host
 
 if sys.platform == "win32":
@@ -27,6 +29,10 @@ else:
 
 RETRY_TIMEOUT_S = 5.0
 RETRY_INTERVAL_S = 0.02
+
+
+class WriteError(LasgdError, OSError):
+    """A file could not be written. The message names the file and the cause."""
 
 
 def replace(source: Path, target: Path) -> None:
@@ -155,27 +161,44 @@ def create_private_folder(path: Path) -> None:
         raise PermissionError(f"{path} is not writable, or others can write to it")
 
 
-def write_private(path: Path, text: str, overwrites: bool = True) -> None:
-    """Atomically writes a file that only this user can read. Raises OSError.
+@contextlib.contextmanager
+def atomic_write(path: Path, overwrites: bool = True) -> Iterator[Path]:
+    """Yields a temporary path, whose file is renamed to `path` if the block succeeds.
 
-    Without `overwrites`, an existing file is kept, even if it is created at the same time.
+    The file is synced before the rename, so `path` is always complete, even after a crash. Without
+    `overwrites`, an existing file is kept, even if it is created at the same time. An OSError is
+    re-raised as a WriteError.
     """
-    draft = path.with_name(f".{path.name}.{os.urandom(8).hex()}.tmp")
-    if sys.platform == "win32":
-        descriptor = win32.create_private_file(draft)
-    else:
-        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    # A rename is atomic only within a file system. Several ranks may write the same file.
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.tmp")
     try:
-        with open(descriptor, "wb") as file:
-            file.write(text.encode())
+        yield temporary
+        with open(temporary, "rb+") as file:
+            os.fsync(file.fileno())
         if overwrites:
-            replace(draft, path)
+            replace(temporary, path)
         else:
             with contextlib.suppress(FileExistsError):
-                os.link(draft, path)
+                os.link(temporary, path)
+        sync_folder(path.parent)
+    except OSError as error:
+        outcome = "the earlier file is untouched" if path.exists() else "no file was left behind"
+        cause = error.strerror or error
+        raise WriteError(f"{path} could not be written: {cause}; {outcome}.") from error
     finally:
         with contextlib.suppress(OSError):
-            draft.unlink()
+            temporary.unlink()
+
+
+def write_private(path: Path, text: str, overwrites: bool = True) -> None:
+    """Writes a file that only this user can read, with `atomic_write`."""
+    with atomic_write(path, overwrites) as temporary:
+        if sys.platform == "win32":
+            descriptor = win32.create_private_file(temporary)
+        else:
+            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with open(descriptor, "wb") as file:
+            file.write(text.encode())
 
 
 def read_private(path: Path, max_characters: int) -> str:

@@ -13,7 +13,6 @@ import stat
 import pytest
 
 from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.storage.run_folder.file_utils import atomic_write
 from lasgd.storage.run_folder.records import (
     EvalResult,
     HealthEvent,
@@ -27,6 +26,7 @@ from lasgd.storage.run_folder.records import (
     write_json_atomically,
     write_run,
 )
+from lasgd.system.files import atomic_write
 
 
 def record(**changes) -> RunRecord:

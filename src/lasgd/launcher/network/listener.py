@@ -161,9 +161,7 @@ class Listener:
         try:
             files.write_private(self._file, invitation.encode() + "\n")
         except OSError as error:
-            raise ConfigurationError(
-                f"cannot write the invitation to {self._file}: {error.strerror}"
-            ) from error
+            raise ConfigurationError(f"cannot write the invitation: {error}") from error
 
 
 def _read_stored(path: Path) -> Invitation:

@@ -14,19 +14,19 @@ import contextlib
 import faulthandler
 import json
 import os
-import runpy
 import signal
 import sys
 import time
 import traceback
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import NoReturn
 
 from lasgd.common.errors import escape_controls
 from lasgd.common.rank_state_file import withdraw_process
+from lasgd.system.files import atomic_write
 from lasgd.system.process_trees import die_with_parent
+from lasgd.system.programs import program_frames, run_module, run_script
 from lasgd.system.signals import accept_signals_as_child
 
 SUPERVISOR_PID_VARIABLE = "LASGD_SUPERVISOR_PID"
@@ -60,10 +60,9 @@ def record_error(error: BaseException) -> None:
         },
         "lasgd": {"kind": type(error).__name__, "text": text, "time_s": now_s},
     }
-    with contextlib.suppress(OSError):  # the supervisor still sees the exit code
-        temporary = Path(f"{path}.{os.getpid()}")
+    # If this fails, the supervisor still sees the exit code.
+    with contextlib.suppress(OSError), atomic_write(Path(path)) as temporary:
         temporary.write_text(json.dumps(report), encoding="utf-8")
-        os.replace(temporary, path)
 
 
 def read_error(path: Path) -> RankErrorReport | None:
@@ -100,7 +99,7 @@ def main(argv: list[str]) -> None:
         print(exit_request.code, file=sys.stderr)
         exit_immediately(1)
     except BaseException as error:
-        record_error(error.with_traceback(_program_frames(error)))
+        record_error(error.with_traceback(program_frames(error)))
         exit_immediately(1)
 
 
@@ -116,26 +115,12 @@ def exit_immediately(code: int) -> NoReturn:
 
 def _run_program(argv: list[str]) -> None:
     if argv[0] == "--":
-        sys.argv = argv[1:]
-        script = sys.argv[0]
-        sys.path.insert(0, os.path.dirname(os.path.realpath(script)))
-        runpy.run_path(os.path.abspath(script), run_name="__main__")
-        return
-    if argv[0] == "-m":
-        sys.argv = argv[1:]
+        run_script(argv[1:])
+    elif argv[0] == "-m":
         sys.path.insert(0, os.getcwd())
+        run_module(argv[1:])
     else:  # a module of lasgd, which needs no entry in `sys.path`
-        sys.argv = list(argv)
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-
-
-def _program_frames(error: BaseException) -> TracebackType | None:
-    """Returns the traceback of `error` without the frames that have started the program."""
-    own_files = (__file__, "<frozen runpy>")
-    frames = error.__traceback__
-    while frames is not None and frames.tb_frame.f_code.co_filename in own_files:
-        frames = frames.tb_next
-    return frames
+        run_module(argv)
 
 
 if __name__ == "__main__":

@@ -24,9 +24,8 @@ from torch import Tensor
 from lasgd.common.errors import ConfigurationError
 from lasgd.common.protocol import Count, Seconds, decode_text
 from lasgd.runtime.data.batch_iterator import LoopPosition
-from lasgd.storage.run_folder.file_utils import find_checkpoints
 from lasgd.storage.run_folder.model_file import save_tensors
-from lasgd.storage.run_folder.versions import NewerFormatError
+from lasgd.storage.run_folder.versions import NewerFormatError, find_checkpoints
 
 AddTensor = Callable[[str, Tensor], None]
 """A callback that receives the name and the values of each dense tensor in a state."""

@@ -15,7 +15,7 @@ from lasgd.common.protocol import Count
 from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.storage.checkpoint.file_format import Checkpoint, read_checkpoint, read_newest
-from lasgd.storage.run_folder.file_utils import atomic_write
+from lasgd.system.files import atomic_write
 from lasgd.system.host import available_memory_bytes
 
 RECENT_SHARE = 0.95

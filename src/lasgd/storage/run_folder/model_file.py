@@ -9,7 +9,7 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor
 
-from lasgd.storage.run_folder.file_utils import atomic_write
+from lasgd.system.files import atomic_write
 
 
 def save_model(out: Path, state: Mapping[str, Any], name: str = "model.safetensors") -> None:

@@ -37,9 +37,14 @@ from typing import Annotated, Any, Literal, TypeVar
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
 from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.storage.run_folder.file_utils import atomic_write, find_checkpoints
-from lasgd.storage.run_folder.versions import NewerFormatError, with_version, without_version
+from lasgd.storage.run_folder.versions import (
+    NewerFormatError,
+    find_checkpoints,
+    with_version,
+    without_version,
+)
 from lasgd.system import files
+from lasgd.system.files import atomic_write
 from lasgd.system.host import cpu_name
 
 PROGRESS_FILE = "progress.jsonl"

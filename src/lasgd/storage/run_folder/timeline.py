@@ -15,7 +15,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from lasgd.common.protocol import Label, Rank, decode, decompress, encode
-from lasgd.storage.run_folder.file_utils import atomic_write
+from lasgd.system.files import atomic_write
 
 COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})
 """The kinds of intervals that the communicator adds. The training thread adds all other kinds."""

@@ -48,3 +48,8 @@ def without_version(path: Path, contents: Any) -> dict[str, Any]:
     if version > FORMAT_VERSION:
         raise NewerFormatError(path, version, FORMAT_VERSION)
     return values
+
+
+def find_checkpoints(folder: Path) -> list[Path]:
+    """Returns the checkpoints in `folder`, ordered by their samples."""
+    return sorted(folder.glob("0*.safetensors"))
