@@ -24,6 +24,7 @@ PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text(enc
     "project"
 ]
 CORE = {"torch", "filelock", "msgspec", "numpy", "platformdirs", "psutil", "safetensors", "zmq"}
+CORE |= {"wrapt"}  # the import hooks of the drop-in
 CORE |= {"cyclopts", "pydantic", "rich"}  # the command line and the run folder
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
 

@@ -10,8 +10,7 @@ import sys
 
 import torch
 from accelerate import DistributedType, PartialState
-
-from lasgd.ddp.import_hooks import after_import
+from wrapt import register_post_import_hook
 
 
 def skip_shared_memory(_):
@@ -20,7 +19,7 @@ def skip_shared_memory(_):
 
 
 os.environ["DS_ACCELERATOR"] = "cpu"
-after_import("deepspeed", skip_shared_memory)
+register_post_import_hook(skip_shared_memory, "deepspeed")
 if "WORLD_SIZE" in os.environ:
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_GPU)
     PartialState.set_device = lambda state: setattr(state, "device", torch.device("cpu"))

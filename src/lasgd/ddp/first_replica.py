@@ -6,9 +6,10 @@ import functools
 import inspect
 from typing import Any
 
+from wrapt import register_post_import_hook
+
 from lasgd.common.errors import ConfigurationError
 from lasgd.ddp.attributes import replace
-from lasgd.ddp.import_hooks import after_import
 
 
 @functools.cache
@@ -17,8 +18,8 @@ def save_first_replica() -> None:
 
     By default it takes each tensor from any rank that has it, which would mix the replicas.
     """
-    after_import("torch.distributed.checkpoint.default_planner", _prefer_lowest_rank)
-    after_import("torch.distributed.checkpoint._async_process_executor", _pass_planner)
+    register_post_import_hook(_prefer_lowest_rank, "torch.distributed.checkpoint.default_planner")
+    register_post_import_hook(_pass_planner, "torch.distributed.checkpoint._async_process_executor")
 
 
 def _prefer_lowest_rank(module: Any) -> None:

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from lasgd.ddp.import_hooks import after_import
+from wrapt import register_post_import_hook
 
 _is_installed = False
 
@@ -25,18 +25,22 @@ def install() -> None:
     """Makes each replacement once its module has been imported.
 
     PyTorch is not imported here, because the program may first set environment variables for it.
+    Call it before the program's imports: a module that has only begun would count as complete.
     """
     global _is_installed
     if _is_installed:  # `lasgd run` may start `-m lasgd.ddp`
         return
     _is_installed = True
-    after_import("torch", _replace_ddp)
-    after_import("torch.distributed.fsdp", _replace_fully_shard)
-    after_import("torch.distributed._composable.fsdp", _replace_fully_shard)
-    after_import("deepspeed", _replace_deepspeed)
+    register_post_import_hook(_replace_ddp, "torch")
+    register_post_import_hook(_replace_fully_shard, "torch.distributed.fsdp")
+    register_post_import_hook(_replace_fully_shard, "torch.distributed._composable.fsdp")
+    register_post_import_hook(_replace_deepspeed, "deepspeed")
 
 
 def _replace_ddp(torch: Any) -> None:
+    if not torch.distributed.is_available():
+        return
+
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
     from lasgd.ddp.modes import explain_step

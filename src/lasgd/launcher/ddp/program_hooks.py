@@ -16,11 +16,12 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, NoReturn
 
+from wrapt import register_post_import_hook
+
 from lasgd.common.errors import ConfigurationError, LasgdError
 from lasgd.common.rank_state_file import announce_process
 from lasgd.communication.backend.rank_environment import Launch
 from lasgd.ddp import patching
-from lasgd.ddp.import_hooks import after_import
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
 
 INITIALIZED_FILE = "initialized"
@@ -46,7 +47,8 @@ def install() -> None:
     """Installs the exception hook, and the other hooks once PyTorch has been imported."""
     if launch := Launch.from_environment():
         sys.excepthook = functools.partial(_on_exception, launch, sys.excepthook)
-        after_import("torch", functools.partial(_ProgramHooks, launch))
+        register_post_import_hook(functools.partial(_ProgramHooks, launch), "torch")
+        patching.install()
 
 
 class _ProgramHooks:
@@ -62,7 +64,6 @@ class _ProgramHooks:
         register_optimizer_step_pre_hook(self._before_step)
         dist = torch.distributed
         if dist.is_available():
-            patching.install()
             self._original = dist.init_process_group
             replacement = functools.wraps(self._original)(functools.partial(self._initialize))
             _replace(dist, "init_process_group", replacement)

@@ -5,7 +5,7 @@ import os
 import sys
 from importlib.machinery import PathFinder
 
-from lasgd.ddp.import_hooks import after_import
+from wrapt import register_post_import_hook
 
 
 def _install(torch):
@@ -26,7 +26,7 @@ def _run_shadowed_module():
 
 
 finders = list(sys.meta_path)
-after_import("torch", _install)
+register_post_import_hook(_install, "torch")
 # Of the finders that wait for PyTorch, the last one calls back first. The device has to be there
 # before `lasgd run` instruments PyTorch.
 if len(sys.meta_path) > len(finders):
