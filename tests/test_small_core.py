@@ -17,7 +17,7 @@ import pytest
 
 import lasgd
 from lasgd.__main__ import main
-from lasgd.common.extras import EXTRAS, require
+from lasgd.system.extras import EXTRAS, require
 
 SOURCES = Path(lasgd.__file__).parent
 PROJECT = tomllib.loads((SOURCES.parent.parent / "pyproject.toml").read_text(encoding="utf-8"))[

@@ -20,21 +20,21 @@ from typing import Any
 import msgspec
 
 import lasgd
-from lasgd.common.protocol import PROTOCOL_VERSION
-from lasgd.communication.network.key_value_service import KeyValueService
-from lasgd.communication.rendezvous.membership_service import MembershipService
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.status import header
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import SHARED_STATISTICS, RankRequestFlags
+from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.launcher.ddp.attempts import AttemptReport, AttemptStatus
 from lasgd.launcher.elastic.run_outcome import ElasticReport, ElasticStatus
+from lasgd.network.messaging.key_value_service import KeyValueService
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
 from lasgd.storage.recording.rank_reports import RankReport
 from lasgd.storage.run_folder.records import RankSummary
 
 SOURCES, PINNED = Path(lasgd.__file__).parent, Path(__file__).with_name("wire_format.txt")
 HOW_TO_RAISE = (
-    "raise PROTOCOL_VERSION in src/lasgd/common/protocol.py by one, then run `python "
+    "raise PROTOCOL_VERSION in src/lasgd/network/messaging/protocol.py by one, then run `python "
     "tests/test_wire_format.py`"
 )
 ENCODED_SAMPLES = ("packets", "codecs", "point_to_point", "weights")

@@ -43,7 +43,7 @@ def train(folder: Path, machine: Machine, samples: int, seed: int) -> None:
     import torch
 
     import lasgd
-    from lasgd.communication.transport.gloo import GlooTransport
+    from lasgd.network.transport.gloo import GlooTransport
 
     class SlowTransport(GlooTransport):
         def _wait_collectives(self, *arguments: Any) -> list[float]:

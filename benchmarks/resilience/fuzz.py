@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 # The excluded modules only copy and format values. Their coverage would guide nothing, and would
 # cost time.
 with atheris.instrument_imports(
-    include=["lasgd"], exclude=["lasgd.common.protocol", "lasgd.common.errors"]
+    include=["lasgd"], exclude=["lasgd.network.messaging.protocol", "lasgd.errors"]
 ):
     from decoders import TARGETS
     from decoders.target import FOUND, Target, mutate

@@ -32,7 +32,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 from emulated_runs import NOBODY, EmulatedRun, emulated_run
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from partitions import disconnect
 from resilience import transport_probes
 from resilience.network_interference import (

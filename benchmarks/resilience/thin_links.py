@@ -27,8 +27,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 import lasgd
 from emulated_runs import emulated_run
-from lasgd.communication.transport.base import Segment
 from lasgd.core.status.header import HEADER_COLUMNS
+from lasgd.network.transport.base import Segment
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 RANKS, LINK = 4, "link={}kbit,latency=10ms"

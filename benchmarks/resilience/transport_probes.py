@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 import torch
 
 import lasgd
-from lasgd.common.errors import PeerError
-from lasgd.communication.network.messenger import Messenger
-from lasgd.communication.network.secret import Secret
+from lasgd.errors import PeerError
+from lasgd.network.messaging.messenger import Messenger
+from lasgd.network.messaging.secret import Secret
 from rank_processes import RankProcesses, fork_server, launch
 
 _ZEROS_THEN_ONES = memoryview(bytes(10**6) + b"\1" * 10**6)

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 if sys.version_info < (3, 11):  # noqa: UP036  pip does not check a folder on PYTHONPATH
     raise ImportError(f"lasgd needs Python 3.11 or later, but {sys.executable} is older")
 
-from lasgd.common.errors import (
+from lasgd.errors import (
     ConfigurationError,
     DataError,
     DivergenceError,
@@ -37,22 +37,22 @@ from lasgd.common.errors import (
     LasgdError,
     PeerError,
 )
-from lasgd.common.extras import require, require_torch
-from lasgd.common.version import __version__
+from lasgd.system.extras import require, require_torch
+from lasgd.version import __version__
 
 if TYPE_CHECKING:
     from lasgd.api.attach import attach, connect
-    from lasgd.common.devices import select_device
-    from lasgd.communication.rendezvous.group import RankGroup
     from lasgd.config import AveragingConfig
     from lasgd.ddp.fsdp import fully_shard
     from lasgd.ddp.mean import mean_model
     from lasgd.ddp.registration import stats
     from lasgd.ddp.wrapper import DistributedDataParallel
+    from lasgd.network.rendezvous.group import RankGroup
     from lasgd.recipe.classifier import load_classifier
     from lasgd.runtime.averaging import Averaging
     from lasgd.runtime.data.sampler import ElasticSampler
     from lasgd.storage.recording.recorder import Recorder
+    from lasgd.system.devices import select_device
 
 __all__ = [
     "Averaging",
@@ -82,14 +82,14 @@ _LAZY_MODULES = {
     "AveragingConfig": "config",
     "DistributedDataParallel": "ddp.wrapper",
     "ElasticSampler": "runtime.data.sampler",
-    "RankGroup": "communication.rendezvous.group",
+    "RankGroup": "network.rendezvous.group",
     "Recorder": "storage.recording.recorder",
     "attach": "api.attach",
     "connect": "api.attach",
     "fully_shard": "ddp.fsdp",
     "load_classifier": "recipe.classifier",
     "mean_model": "ddp.mean",
-    "select_device": "common.devices",
+    "select_device": "system.devices",
     "stats": "ddp.registration",
 }
 

@@ -11,8 +11,8 @@ if __name__ == "__main__" and sys.path[0] == os.getcwd():
 import re
 import signal
 
-from lasgd.common.user_input import trim
 from lasgd.system import host, signals, terminal
+from lasgd.system.user_input import trim
 
 
 def main() -> int:

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from lasgd.common.errors import ConfigurationError, format_count
-from lasgd.common.user_input import read_choice, read_variable
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.transport.base import TransportFactory
-from lasgd.communication.transport.selection import TRANSPORTS, TransportSelector
 from lasgd.core.collectives.codecs import check_wire
+from lasgd.errors import ConfigurationError, format_count
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.transport.base import TransportFactory
+from lasgd.network.transport.selection import TRANSPORTS, TransportSelector
+from lasgd.system.user_input import read_choice, read_variable
 
 
 def check_integers(minimum: int, **values: int) -> None:

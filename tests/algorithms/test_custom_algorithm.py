@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from local_sgd import LOCAL_SGD
 from quadratics import Run
 

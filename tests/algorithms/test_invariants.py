@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from helpers import alone, small_model, train_step
-from lasgd.common.errors import PeerError
+from lasgd.errors import PeerError
 from scripted_driver import Point, Ranks, towards, vector
 
 

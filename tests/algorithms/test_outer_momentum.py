@@ -10,10 +10,10 @@ import torch
 
 from helpers import slow
 from lasgd.algorithms import registry
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
+from lasgd.errors import ConfigurationError
 from quadratics import Run, decaying
 from scripted_driver import Point
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lasgd.algorithms.baselines import topology
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 
 names = st.sampled_from(topology.NAMES)
 sizes = st.integers(1, 40)

@@ -9,8 +9,8 @@ from torch import nn
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
-from lasgd.common.errors import ConfigurationError, PeerError
 from lasgd.core.status.rank_counters import SHARED_STATISTICS
+from lasgd.errors import ConfigurationError, PeerError
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork
 

@@ -8,7 +8,7 @@ import torch
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, raise_any, small_model, train_step, wait_all
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from scripted_network import ScriptedNetwork
 
 OPTIONS = {"samples": 40, "batch_size": 1, "timeout_s": LIMIT_S}

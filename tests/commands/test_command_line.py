@@ -21,7 +21,7 @@ import lasgd.recipe.data.dataset
 import lasgd.recipe.launch
 from lasgd.algorithms import registry
 from lasgd.commands.app import main
-from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.recipe.launch import TRAIN
 from lasgd.recipe.settings import TrainSettings
 from lasgd.storage.run_folder.records import RunRecord, write_run
@@ -71,7 +71,7 @@ def refused(capsys, *options: str) -> str:
 
 def test_trackers_are_checked_before_any_rank_starts(launched, capsys, monkeypatch):
     # as if they were installed
-    monkeypatch.setattr("lasgd.common.extras.find_spec", lambda package: object())
+    monkeypatch.setattr("lasgd.system.extras.find_spec", lambda package: object())
     assert main(["train", "--trackers", "tensorboard, wandb"]) == 0
     assert launched.trackers == ("tensorboard", "wandb")
     assert "tracker 'wandbb' is not known" in refused(capsys, "--trackers", "wandbb")

@@ -12,8 +12,8 @@ from lasgd.commands.options import (
     read_resumed_settings,
     validate_settings,
 )
-from lasgd.common.errors import ConfigurationError
 from lasgd.emulation.cluster.spec import parse_condition
+from lasgd.errors import ConfigurationError
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 

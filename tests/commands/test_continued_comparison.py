@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from lasgd.commands import compare
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 
 
 def plan_continued(folder, monkeypatch, **stored):

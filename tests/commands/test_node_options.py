@@ -3,7 +3,7 @@
 import pytest
 
 from lasgd.commands.validation import collapse_nodes, reject_nodes, resolve_nodes
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
 
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 import lasgd
-from lasgd.common import devices
 from lasgd.launcher.processes import gpus
+from lasgd.system import devices
 
 VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "LOCAL_RANK")
 

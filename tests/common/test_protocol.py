@@ -15,8 +15,18 @@ import numpy as np
 import pytest
 
 import lasgd
-from lasgd.common.errors import MalformedMessageError, PeerError
-from lasgd.common.protocol import (
+from lasgd.core.collectives.controller import CommunicationController
+from lasgd.core.samples.schedule import SamplerReport, SampleSchedule
+from lasgd.core.status.header import (
+    HEADER_COLUMNS,
+    STATISTIC_COLUMNS,
+    RankStatusField,
+    check_header,
+)
+from lasgd.errors import MalformedMessageError, PeerError
+from lasgd.network.messaging.key_value_service import KeyValueService, RequestRejected
+from lasgd.network.messaging.message_stream import MessageStream, OutgoingMessage, Priority
+from lasgd.network.messaging.protocol import (
     MAX_JSON_BYTES,
     Address,
     Count,
@@ -25,16 +35,6 @@ from lasgd.common.protocol import (
     decode_text,
     decompress,
     encode,
-)
-from lasgd.communication.network.key_value_service import KeyValueService, RequestRejected
-from lasgd.communication.network.message_stream import MessageStream, OutgoingMessage, Priority
-from lasgd.core.collectives.controller import CommunicationController
-from lasgd.core.samples.schedule import SamplerReport, SampleSchedule
-from lasgd.core.status.header import (
-    HEADER_COLUMNS,
-    STATISTIC_COLUMNS,
-    RankStatusField,
-    check_header,
 )
 
 SOURCES = Path(lasgd.__file__).parent

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from lasgd.common.interrupts import exit_on_sigint, graceful_stop, raise_on_sigint
+from lasgd.system.interrupts import exit_on_sigint, graceful_stop, raise_on_sigint
 from lasgd.system.signals import STOP_SIGNALS
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.user_input import split_choices
-from lasgd.communication.network.secret import Secret
 from lasgd.config import AveragingConfig
+from lasgd.errors import ConfigurationError
 from lasgd.launcher.ddp.ssh_hosts import parse_hosts
 from lasgd.launcher.network.invitation import Invitation
+from lasgd.network.messaging.secret import Secret
+from lasgd.system.user_input import split_choices
 
 SECRET = "a secret of\ntwo lines"
 INVITATION = Invitation("127.0.0.1:9", Secret(SECRET))

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from lasgd.common.errors import InternalError
 from lasgd.ddp.choice import TRANSITIONS, Choice, Event, State
 from lasgd.ddp.timing import IterationTimes
+from lasgd.errors import InternalError
 
 COST_S = 0.002
 

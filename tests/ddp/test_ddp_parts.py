@@ -17,7 +17,6 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
 import lasgd
-from lasgd.communication.backend.initialization import GroupFactory
 from lasgd.core.status.health import PersistenceTest
 from lasgd.ddp import modes
 from lasgd.ddp.coordinator import Coordinator
@@ -29,6 +28,7 @@ from lasgd.ddp.machines import Cluster
 from lasgd.ddp.monitor import Monitor
 from lasgd.ddp.timing import IterationTimer, IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
+from lasgd.network.backend.initialization import GroupFactory
 
 
 def test_a_missing_process_group_is_explained():
@@ -88,7 +88,7 @@ def test_the_wait_at_the_end_of_a_backward_pass_is_timed(monkeypatch, is_reentra
         nonlocal now_s
         now_s += seconds
 
-    monkeypatch.setattr("lasgd.common.devices.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr("lasgd.system.devices.time.perf_counter", lambda: now_s)
     timer = IterationTimer(torch.device("cpu"))
     first, middle, last = layers = [torch.nn.Linear(1, 1, bias=False) for _ in range(3)]
     for layer in layers:
@@ -285,7 +285,7 @@ def test_the_nccl_group_of_a_machine_has_the_timeout_of_the_program(monkeypatch,
 
     create.Options = SimpleNamespace
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", create, raising=False)
-    monkeypatch.setattr("lasgd.common.devices.accelerator_type", lambda: "cuda")
+    monkeypatch.setattr("lasgd.system.devices.accelerator_type", lambda: "cuda")
     launch = SimpleNamespace(folder=str(tmp_path), rank=0)
     factory = SimpleNamespace(_launch=launch, _prefix="0", _own_backend="nccl")
     GroupFactory._new_local_group(factory, [0], timedelta(hours=3), "node")

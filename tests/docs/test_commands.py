@@ -14,9 +14,9 @@ from lasgd.commands.app import app
 from lasgd.commands.compare import ComparisonOptions, build_plan
 from lasgd.commands.run import delimit_command
 from lasgd.commands.validation import check_settings, check_simulation
-from lasgd.common.errors import LasgdError
-from lasgd.common.extras import EXTRAS
+from lasgd.errors import LasgdError
 from lasgd.recipe.settings import TrainSettings
+from lasgd.system.extras import EXTRAS
 from training_runs import Command, running
 
 COMMANDS = [

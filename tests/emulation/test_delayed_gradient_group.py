@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.transport.cost import ring_all_reduce_s
 from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.transport.cost import ring_all_reduce_s
 from scripted_network import ScriptedNetwork
 from virtual_clock import VirtualClock
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.communication.transport.base import P2PMessage
 from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
 from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.delayed_transport import DelayedP2PTransport, EmulatedLink
+from lasgd.network.transport.base import P2PMessage
 
 SIZE = 1000
 BYTES = 4 * SIZE + MESSAGE_HEADER_BYTES

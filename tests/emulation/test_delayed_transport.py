@@ -3,11 +3,11 @@ import math
 import pytest
 import torch
 
-from lasgd.common.errors import PeerError
-from lasgd.communication.transport.base import Transport
-from lasgd.communication.transport.cost import broadcast_s, ring_all_reduce_s
 from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
+from lasgd.errors import PeerError
+from lasgd.network.transport.base import Transport
+from lasgd.network.transport.cost import broadcast_s, ring_all_reduce_s
 from virtual_clock import VirtualClock
 
 TIMEOUT_S = 60.0

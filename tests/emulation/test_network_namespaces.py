@@ -20,8 +20,6 @@ import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.transport.cost import ring_all_reduce_s
 from lasgd.emulation import network_namespaces
 from lasgd.emulation.cluster.network_model import frame_bytes
 from lasgd.emulation.cluster.spec import Link
@@ -31,6 +29,8 @@ from lasgd.emulation.network_namespaces import (
     remove_stale_networks,
     token_bucket_bytes,
 )
+from lasgd.errors import ConfigurationError
+from lasgd.network.transport.cost import ring_all_reduce_s
 from warm_python import enter_network, server
 
 LINK_BYTES_PER_S = 2.5e6  # 20 mbit/s

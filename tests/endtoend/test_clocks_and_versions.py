@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from lasgd.common.protocol import PROTOCOL_VERSION
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
 from lasgd.storage.run_folder.progress import read_status
 from training_runs import Command, finished, running, wait_until
 

@@ -14,11 +14,11 @@ import pytest
 import torch
 
 import lasgd
-from lasgd.common.errors import PeerError
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import PeerError
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.engine import averager, rounds
 from warm_python import server
 

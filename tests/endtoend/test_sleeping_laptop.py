@@ -40,7 +40,8 @@ print("weights:", model.weight.tolist(), "of", averaging.world_size)
 LAUNCHER = """
 import mmap, struct, sys, time
 from lasgd.__main__ import main
-from lasgd.communication.network import authentication, messenger
+from lasgd.network.messaging import authentication
+from lasgd.network.messaging import messenger
 
 with open("clock", "rb") as file:
     offset = mmap.mmap(file.fileno(), 8, access=mmap.ACCESS_READ)

@@ -12,8 +12,8 @@ import time
 
 import pytest
 
-from lasgd.communication.transport.cost import ring_all_reduce_s, ring_bytes_sent
 from lasgd.core.status.header import HEADER_COLUMNS
+from lasgd.network.transport.cost import ring_all_reduce_s, ring_bytes_sent
 from lasgd.storage.run_folder.records import read_run
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE

@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.storage.run_folder.records import DEPARTED_MESSAGE, read_run
 
 pytestmark = pytest.mark.processes

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from fake_ranks import FAKE
-from lasgd.common.errors import DataError, LasgdError, PeerError
 from lasgd.emulation import network_namespaces
+from lasgd.errors import DataError, LasgdError, PeerError
 from lasgd.launcher.processes.supervisor import ProcessSupervisor
 from lasgd.recipe.launch import launch
 from lasgd.recipe.settings import TrainSettings
@@ -276,8 +276,8 @@ def test_without_namespaces_the_reason_is_printed_once_and_the_ranks_throttle_th
 
 RENDEZVOUS = """
 import os, torch, torch.distributed as dist
-from lasgd.communication.rendezvous.torchrun import wait_peers
-from lasgd.communication.transport.selection import TransportSelector
+from lasgd.network.rendezvous.torchrun import wait_peers
+from lasgd.network.transport.selection import TransportSelector
 group = TransportSelector()(wait_peers(50.0), 50.0)
 x = torch.ones(1) * (1 + group.rank)
 group.wait_all_reduce(torch.zeros(1), x, 50.0)

@@ -17,7 +17,7 @@ from pictures import assert_reproduces_run, make_dataset, picture, refused, run_
 from safetensors.torch import load_file, save_file
 
 import lasgd
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.recipe.model_libraries import find_model, pretrained_preprocessing
 from lasgd.recipe.models import build_model
 from lasgd.storage.run_folder.records import read_run

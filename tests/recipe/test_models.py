@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from helpers import slow
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.recipe.models import BUILT_IN, WeightStandardizedConv2d, build_model, check_model
 from lasgd.recipe.settings import TrainSettings
 

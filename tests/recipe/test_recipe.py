@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from lasgd.commands import options as config
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.recipe import training
 from lasgd.recipe.data.dataset import open_data
 from lasgd.recipe.models import build_model

@@ -11,10 +11,10 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, until_finished, wait_all
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.eviction import MembershipLease
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.eviction import MembershipLease
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
 from lasgd.runtime.training_loop import Leadership
 from scripted_network import ScriptedNetwork
 

@@ -24,17 +24,17 @@ from helpers import (
     values,
     wait_all,
 )
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.rendezvous.lighthouse_client import LighthouseRendezvous
-from lasgd.communication.rendezvous.membership_service import MembershipService
-from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.elastic.lighthouse.client import LighthouseRendezvous
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.gloo import GlooTransport
 from messengers import local_peers
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices

@@ -19,9 +19,9 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.distributed_c10d import _coalescing_manager, _set_pg_timeout
 
-from lasgd.common.torch_distributed import group_timeout_s
-from lasgd.communication.backend.rank_environment import Launch
 from lasgd.launcher.ddp.program_hooks import INITIALIZED_FILE
+from lasgd.network.backend.rank_environment import Launch
+from lasgd.system.torch_distributed import group_timeout_s
 
 # ruff: noqa: TID251  programs do exchange pickles
 
@@ -206,7 +206,7 @@ def check_splitting():
     # With a GPU and a `device_id`, a mesh splits the default group. Only rank 0 pretends to.
     with (
         mock.patch("torch.accelerator.is_available", return_value=RANK == 0),
-        mock.patch("lasgd.common.devices.accelerator_type", return_value=None),
+        mock.patch("lasgd.system.devices.accelerator_type", return_value=None),
     ):
         mesh = init_device_mesh("cpu", (WORLD_SIZE, 1), mesh_dim_names=("all", "own"))
     assert [sum_of_ranks(group) for group in mesh.get_all_groups()] == [sum(everyone), RANK]

@@ -31,7 +31,7 @@ from lasgd.ddp import lockstep
 from lasgd.ddp.handshake import AllReduceCost, Handshake
 from lasgd.ddp.timing import IterationTimer, IterationTimes
 from lasgd.ddp.wrapper import TorchDDP
-from lasgd.runtime.membership.broadcast import digest
+from lasgd.network.rendezvous.broadcast import digest
 
 RANK = int(os.environ["RANK"])
 STEP_S = float(os.environ.get("STEP_S", 0.01))

@@ -30,7 +30,7 @@ import simulated_device
 from lasgd.core.model.replica import Replica
 from lasgd.ddp import engine
 from lasgd.ddp.registration import current_coordinator
-from lasgd.runtime.membership.broadcast import digest
+from lasgd.network.rendezvous.broadcast import digest
 from simulated_device import collectives, memory
 
 TIMEOUT_S = 280

@@ -20,16 +20,16 @@ import subprocess
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Self
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.emulation.network_namespaces import (
     ShapedNetwork,
     namespaces_unavailable_reason,
     token_bucket_bytes,
 )
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
 from lasgd.system.tcp import reserve_port
 from rank_processes import RankProcesses, fork_server
 

@@ -19,8 +19,8 @@ FAKE = ("-m", "lasgd.launcher.processes.rank_main", "fake_rank")
 FAKE_RANK = """
 import json, os, signal, socket, sys, time
 from pathlib import Path
-from lasgd.common.errors import ConfigurationError, DataError, PeerError
-from lasgd.common.rank_state_file import announce_process
+from lasgd.errors import ConfigurationError, DataError, PeerError
+from lasgd.network.rendezvous.rank_state_file import announce_process
 from portable_processes import kill_as_the_task_manager_does
 
 rank, lines = os.environ["RANK"], []
@@ -160,7 +160,7 @@ class Fakes:
             "import sys\n"
             "from pathlib import Path\n"
             "from lasgd.launcher.processes import supervisor\n"
-            "from lasgd.common.errors import LasgdError\n"
+            "from lasgd.errors import LasgdError\n"
             "from lasgd.recipe.launch import launch\n"
             "from lasgd.recipe.settings import TrainSettings\n"
             f"supervisor.GRACE_S = {grace_s}\n"

@@ -15,9 +15,9 @@ import pytest
 import torch
 
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.common.errors import PeerError
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.transport.base import Segment, Transport
+from lasgd.errors import PeerError
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.base import Segment, Transport
 
 SHORT_S = 0.3
 """For waits that are to end in a time-out."""

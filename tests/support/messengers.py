@@ -6,10 +6,10 @@ import contextlib
 import sys
 from collections.abc import Iterator
 
-from lasgd.communication.network.messenger import Messenger
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.transport.peers import Peers
+from lasgd.network.messaging.messenger import Messenger
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.transport.peers import Peers
 
 SECRET = Secret.generate()
 UNREACHABLE = "127.0.0.1:1"

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from lasgd.communication.transport.base import Segment
+from lasgd.network.transport.base import Segment
 
 
 class MirrorTransport:

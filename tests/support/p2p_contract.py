@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from helpers import LIMIT_S
-from lasgd.communication.transport.base import P2PTransport
+from lasgd.network.transport.base import P2PTransport
 
 SHORT_S = 0.05
 

@@ -26,7 +26,7 @@ import ddp_programs
 import lasgd
 from ddp_programs import RANK, Training, mlp
 from lasgd.ddp import lockstep
-from lasgd.runtime.membership.broadcast import digest
+from lasgd.network.rendezvous.broadcast import digest
 from sharded_programs import (
     adamw,
     import_deepspeed,

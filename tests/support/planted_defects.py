@@ -15,7 +15,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import simulated_device
-from lasgd.communication.network import sockets
+from lasgd.network.messaging import sockets
 
 TIMEOUT_S = 600
 """Only against hangs. A run takes up to 80 s alone, and five times as long beside other tests."""

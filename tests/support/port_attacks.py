@@ -14,10 +14,10 @@ from collections.abc import Callable, Sequence
 
 import zmq
 
-from lasgd.communication.network.authentication import configure_client
-from lasgd.communication.network.relay import DATA, ENVELOPE
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import REQUEST_HEADER
+from lasgd.network.messaging.authentication import configure_client
+from lasgd.network.messaging.relay import DATA, ENVELOPE
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import REQUEST_HEADER
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE" + bytes(47)
 """The first bytes of a ZeroMQ CURVE handshake."""

@@ -9,9 +9,9 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
 from lasgd.system.tcp import reserve_port
 
 TIMEOUT_S = 1800.0

@@ -18,9 +18,9 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.transport.base import P2PMessage, Rows
-from lasgd.communication.transport.cost import ring_bytes_sent, total_bytes
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.transport.base import P2PMessage, Rows
+from lasgd.network.transport.cost import ring_bytes_sent, total_bytes
 
 
 class ScriptedNetwork:

@@ -26,7 +26,7 @@ from torch.utils.checkpoint import checkpoint
 import ddp_programs
 import lasgd
 from ddp_programs import RANK, STEP_S, batch, mlp
-from lasgd.runtime.membership.broadcast import digest
+from lasgd.network.rendezvous.broadcast import digest
 
 MACHINE = int(os.environ["GROUP_RANK"])
 SEED = int(os.environ.get("SEED", 0))

@@ -26,7 +26,7 @@ import pytest
 import torch
 
 import simulated_device
-from lasgd.common import devices
+from lasgd.system import devices
 from warm_python import server
 
 TIMEOUT_S = 290.0

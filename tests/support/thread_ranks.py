@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from lasgd.communication.network.messenger import Messenger
-from lasgd.communication.transport.gloo import GlooTransport
+from lasgd.network.messaging.messenger import Messenger
+from lasgd.network.transport.gloo import GlooTransport
 from messengers import SECRET, peers_of, skip_gloo_on_windows
 
 Result = TypeVar("Result")

@@ -9,7 +9,7 @@ NAMES = [
     "lasgd.commands.app",
     "lasgd.recipe.rank",
     "lasgd.recipe.launch",
-    "lasgd.communication.network.authentication",
+    "lasgd.network.messaging.authentication",
     "torch._dynamo",
     "torch.distributed.fsdp",
     "torch.profiler._cupti_monitor",

@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
-from lasgd.communication.network.messenger import Messenger
-from lasgd.communication.network.sockets import parse_address
+from lasgd.network.messaging.messenger import Messenger
+from lasgd.network.messaging.sockets import parse_address
 from lasgd.system.tcp import limit_sending_rate
 from messengers import SECRET
 

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from lasgd.communication.network.secret import Secret
 from lasgd.launcher.network.invitation import Invitation
+from lasgd.network.messaging.secret import Secret
 from lasgd.system import host
 from lasgd.system.terminal import portable_path, quote_command
 from portable_processes import LIKE_MACOS, python

@@ -35,7 +35,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import (
     AllReduceMean,
@@ -48,6 +47,7 @@ from lasgd.core.collectives.requests import (
 )
 from lasgd.core.model.replica import Replica
 from lasgd.core.subroutines import background_final_average, weighted_by_speed
+from lasgd.errors import ConfigurationError
 
 
 @dataclass(frozen=True)

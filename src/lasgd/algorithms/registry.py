@@ -10,11 +10,11 @@ from typing import Any, Literal
 
 from lasgd.algorithms import lasgd
 from lasgd.algorithms.baselines import ad_psgd, d_psgd, osgp, parameter_server, sgp, sync_sgd
-from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.core import subroutines
 from lasgd.core.collectives.controller import MIN_SPARSE_ELEMENTS
 from lasgd.core.collectives.requests import Requests
 from lasgd.core.update_rule.hyperparameters import MAX_LOCAL_MOMENTUM
+from lasgd.errors import ConfigurationError, unknown_name_error
 
 CoroutineFactory = Callable[..., Requests]
 """Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are

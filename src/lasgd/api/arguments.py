@@ -9,9 +9,9 @@ from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.optim import Optimizer
 
-from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.config import MAX_TIMEOUT_S, MIN_TIMEOUT_S, check_integers, check_range
 from lasgd.core.tensors.flat_layout import check_not_lazy
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.runtime.optimizer.step_hooks import check_optimizers, optimizer_parameters
 from lasgd.runtime.run_plan import RunArguments
 

@@ -16,18 +16,15 @@ from lasgd.algorithms import registry
 from lasgd.api.arguments import check_arguments, check_model, combine_models, unwrap_optimizers
 from lasgd.api.launcher_link import LauncherLink
 from lasgd.api.planning import shared_settings, wait_synchronized
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.common.rank_state_file import STATE_FILE
-from lasgd.common.user_input import read_variable
-from lasgd.communication.backend.rank_environment import LAUNCH_VARIABLE
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.rendezvous.group import RankGroup, StaticRendezvous
-from lasgd.communication.rendezvous.lighthouse_client import LighthouseRendezvous
-from lasgd.communication.rendezvous.torchrun import wait_peers
-from lasgd.communication.transport.base import Transport
 from lasgd.config import AveragingConfig
-from lasgd.core.agreement.timeouts import ROUND_TIMEOUT_S
+from lasgd.elastic.lighthouse.client import LighthouseRendezvous
+from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.network.backend.rank_environment import LAUNCH_VARIABLE
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.rendezvous.group import RankGroup, StaticRendezvous
+from lasgd.network.rendezvous.rank_state_file import STATE_FILE
+from lasgd.network.rendezvous.torchrun import wait_peers
+from lasgd.network.transport.base import Transport
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.construction import wait_workers
 from lasgd.runtime.membership.initial_sync import check_writable
@@ -36,7 +33,10 @@ from lasgd.runtime.run_plan import RunArguments, RunPlan
 from lasgd.runtime.training_loop import RankRuntime, close_previous_runs
 from lasgd.storage.recording.trackers import Tracker
 from lasgd.storage.run_files import RunFiles, create_run_files
+from lasgd.system import devices
 from lasgd.system.host import raise_open_file_limit
+from lasgd.system.timeouts import ROUND_TIMEOUT_S
+from lasgd.system.user_input import read_variable
 
 if TYPE_CHECKING:
     from lasgd.storage.recording.recorder import Recorder

@@ -14,13 +14,13 @@ import signal
 import time
 from pathlib import Path
 
-from lasgd.common.errors import LasgdError
-from lasgd.common.interrupts import exit_on_sigint, signal_handler
-from lasgd.common.rank_state_file import INTERRUPTED, announce_process, withdraw_process
 from lasgd.core.agreement.end_plan import EndReason
+from lasgd.errors import LasgdError
+from lasgd.network.rendezvous.rank_state_file import INTERRUPTED, announce_process, withdraw_process
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.training_loop import RankRuntime
 from lasgd.storage.run_folder.model_file import save_model
+from lasgd.system.interrupts import exit_on_sigint, signal_handler
 
 
 class FallbackSaver:

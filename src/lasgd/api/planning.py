@@ -6,15 +6,15 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
-from lasgd.common.protocol import PROTOCOL_VERSION, encode
-from lasgd.common.torch_distributed import gloo_build
 from lasgd.config import check_budget
 from lasgd.core.status.rank_counters import SHARED_STATISTICS
 from lasgd.core.update_rule.families import VARIABLE, family_of
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION, encode
 from lasgd.runtime.construction import equal_batch_sizes
 from lasgd.runtime.membership.initial_sync import wait_initial_sync
 from lasgd.runtime.run_plan import RunPlan
 from lasgd.storage.run_files import RunFiles
+from lasgd.system.torch_distributed import gloo_build
 
 
 def shared_settings(plan: RunPlan) -> dict[str, Any]:

@@ -30,14 +30,14 @@ from lasgd.commands import (
 )
 from lasgd.commands.options import assign_help_groups, format_validation_error
 from lasgd.commands.unexpected_errors import describe_unexpected_error
-from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.common.extras import require
-from lasgd.common.interrupts import exit_on_sigint
-from lasgd.common.version import __version__
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.network.invitation import INVITATION
-from lasgd.launcher.processes.escaping_console import EscapingConsole
 from lasgd.recipe.settings import SimulationSettings, TrainSettings
+from lasgd.system.escaping_console import EscapingConsole
+from lasgd.system.extras import require
+from lasgd.system.interrupts import exit_on_sigint
+from lasgd.version import __version__
 
 # A condition is an object in the settings, but a single token on the command line.
 Parameter(

@@ -8,11 +8,11 @@ from pathlib import Path
 from rich.text import Text
 
 from lasgd.commands.host_checks import DiagnosticResult, check_host, failure
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.reachability import UnreachableError
-from lasgd.launcher.processes.escaping_console import EscapingConsole
-from lasgd.launcher.processes.safe_output import print_line
+from lasgd.system.escaping_console import EscapingConsole
+from lasgd.system.output import print_line
 
 HELP = (
     "Say whether this machine can train, or can join a run.\n\nNo run needs this check first. "

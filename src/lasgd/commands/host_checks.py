@@ -12,17 +12,17 @@ from pathlib import Path
 
 import psutil
 
-from lasgd.common.errors import PeerError, format_count
-from lasgd.common.extras import EXTRAS
-from lasgd.common.version import __version__
-from lasgd.communication.network.interfaces import (
+from lasgd.errors import PeerError, format_count
+from lasgd.network.messaging.interfaces import (
     configured_interface,
     interfaces,
     is_loopback,
     local_address,
 )
 from lasgd.system import host
+from lasgd.system.extras import EXTRAS
 from lasgd.system.host import usable_cores
+from lasgd.version import __version__
 
 MIN_FREE_MEMORY_BYTES = 0.5e9  # for one rank with a small model
 MIN_FREE_DISK_BYTES = 1e9

@@ -10,9 +10,9 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter, validators
 
-from lasgd.common.errors import ConfigurationError, DataError, format_count
-from lasgd.launcher.processes.safe_output import print_error, print_line
+from lasgd.errors import ConfigurationError, DataError, format_count
 from lasgd.storage.run_folder.records import SETTINGS_FILE, read_run, read_versioned
+from lasgd.system.output import print_error, print_line
 
 PREDICT_HELP = "Classify pictures with the model of a finished run."
 EVALUATE_HELP = "Measure the accuracy of the model of a finished run on labeled images."
@@ -44,12 +44,12 @@ def predict(
         images: Image files, or folders to search for them.
         top: Number of classes to show for each image, the most probable first.
     """
-    from lasgd.common.devices import select_device
     from lasgd.recipe.classifier import (
         classify,  # imports torch
         load_classifier,
     )
     from lasgd.recipe.data.images import list_images
+    from lasgd.system.devices import select_device
 
     paths = []
     for path in images:
@@ -97,10 +97,10 @@ def evaluate(
             <class>/*. Default: the run's dataset.
         workers: Number of DataLoader worker processes.
     """
-    from lasgd.common.devices import select_device
     from lasgd.recipe import evaluation  # imports torch
     from lasgd.recipe.classifier import load_classifier
     from lasgd.recipe.data.dataset import VALIDATION_KEY, open_validation
+    from lasgd.system.devices import select_device
 
     classifier, transform = load_classifier(run, model=model)
     trained_on = read_versioned(run / SETTINGS_FILE)["data"]

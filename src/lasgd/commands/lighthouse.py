@@ -6,12 +6,12 @@ import time
 from typing import Annotated
 
 from lasgd.commands.options import FLATTEN
-from lasgd.common.errors import LasgdError
-from lasgd.common.interrupts import raise_on_sigint
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.errors import LasgdError
 from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.listener import LighthouseOptions
-from lasgd.launcher.processes.safe_output import print_line
+from lasgd.system.interrupts import raise_on_sigint
+from lasgd.system.output import print_line
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 HELP = (
     "Run the rendezvous server of a multi-host run on a machine that does not train.\n\nStart it "

@@ -13,7 +13,7 @@ from typing import Annotated, Any, TypeVar
 from cyclopts import Group, Parameter
 from pydantic import ValidationError
 
-from lasgd.common.errors import ConfigurationError, unknown_name_error
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.recipe.settings import (
     BUDGETS,
     MAY_DIFFER,

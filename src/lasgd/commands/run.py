@@ -14,14 +14,7 @@ from typing import Annotated, Literal
 from cyclopts import Group, Parameter
 
 from lasgd.commands.options import FLATTEN
-from lasgd.common.errors import ConfigurationError, LasgdError, format_ranks
-from lasgd.common.interrupts import signal_handler
-from lasgd.common.protocol import MAX_SECONDS
-from lasgd.common.rank_state_file import QUIET
-from lasgd.communication.network.interfaces import LOOPBACK
-from lasgd.communication.network.secret import Secret, private_folder
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.ddp.notices import report
+from lasgd.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
 from lasgd.launcher.ddp import ssh_hosts
 from lasgd.launcher.ddp.attempts import AttemptRegistry, RunSettings
@@ -32,8 +25,14 @@ from lasgd.launcher.network.invitation import INVITATION, PROMPT, Invitation
 from lasgd.launcher.network.listener import LighthouseOptions, Listener
 from lasgd.launcher.processes.gpus import visible_gpus
 from lasgd.launcher.processes.program_command import ProgramCommand
-from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
+from lasgd.network.messaging.interfaces import LOOPBACK
+from lasgd.network.messaging.protocol import MAX_SECONDS
+from lasgd.network.messaging.secret import Secret, private_folder
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.rendezvous.rank_state_file import QUIET
+from lasgd.system.interrupts import signal_handler
+from lasgd.system.output import fail_safe_output, print_error, print_line, report
 from lasgd.system.signals import STOP_SIGNALS
 from lasgd.system.terminal import portable_path, quote_command
 

@@ -6,7 +6,7 @@ import os
 import re
 from pathlib import Path
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 
 HELP = (
     "Check that DDP training works on your machines, and forecast the speed-up.\n\nStart it like a "

@@ -7,11 +7,11 @@ from typing import Annotated
 from lasgd.commands.options import FLATTEN, CommonPath, resolve_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.commands.validation import check_simulation, collapse_nodes
-from lasgd.common.errors import format_count
-from lasgd.common.interrupts import raise_on_sigint
-from lasgd.launcher.processes.safe_output import fail_safe_output, print_line
+from lasgd.errors import format_count
 from lasgd.recipe.settings import SimulationSettings, run_name
 from lasgd.storage.run_folder.lock import new_run_path, prepare_run_folder
+from lasgd.system.interrupts import raise_on_sigint
+from lasgd.system.output import fail_safe_output, print_line
 
 HELP = (
     "Simulate a training run on a cluster, in one process on this machine.\n\n--ranks, --network "

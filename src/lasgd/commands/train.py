@@ -21,13 +21,10 @@ from lasgd.commands.options import (
 )
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.commands.validation import check_data_and_model, check_settings, resolve_nodes
-from lasgd.common.errors import ConfigurationError, format_count
-from lasgd.common.interrupts import raise_on_sigint
-from lasgd.common.user_input import split_choices
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.rank_main import record_error
-from lasgd.launcher.processes.safe_output import fail_safe_output, print_error, print_line
 from lasgd.recipe.display import print_summary
 from lasgd.recipe.settings import TrainSettings, resume_options, run_name
 from lasgd.recipe.stored_settings import write_settings
@@ -37,6 +34,9 @@ from lasgd.storage.run_folder.records import (
     is_finished,
     reopen_finished,
 )
+from lasgd.system.interrupts import raise_on_sigint
+from lasgd.system.output import fail_safe_output, print_error, print_line
+from lasgd.system.user_input import split_choices
 
 HELP = (
     "Train an image classifier on several ranks, none of which waits for another.\n\nA rank is a "

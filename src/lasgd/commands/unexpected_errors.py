@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Iterator
 from pathlib import Path
 
-from lasgd.common.errors import LasgdError
+from lasgd.errors import LasgdError
 
 
 @contextlib.contextmanager

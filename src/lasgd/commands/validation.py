@@ -8,11 +8,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
-from lasgd.common.errors import ConfigurationError, format_count
-from lasgd.common.extras import require_torch
-from lasgd.common.interrupts import raise_on_sigint
-from lasgd.launcher.processes.safe_output import print_line
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.recipe.settings import SimulationSettings, TrainSettings, is_library_model
+from lasgd.system.extras import require_torch
+from lasgd.system.interrupts import raise_on_sigint
+from lasgd.system.output import print_line
 
 
 def resolve_nodes(settings: TrainSettings, torchrun_local_ranks: int | None) -> TrainSettings:
@@ -115,9 +115,9 @@ def check_data_and_model(settings: TrainSettings) -> str:
     This also unpacks a dataset archive and downloads pretrained weights. Returns the description of
     the data to print. Raises ConfigurationError or DataError.
     """
-    from lasgd.common.devices import resolve_device_type
     from lasgd.recipe.models import BUILT_IN, build_model, check_model
     from lasgd.recipe.training import open_dataset
+    from lasgd.system.devices import resolve_device_type
 
     resolve_device_type(settings.device)
     if Path(settings.data).is_file():

@@ -6,10 +6,10 @@ import time
 from json import dumps
 from pathlib import Path
 
-from lasgd.common.interrupts import raise_on_sigint
-from lasgd.launcher.processes.safe_output import print_line
 from lasgd.recipe.display import POLL_INTERVAL_S, ProgressDisplay, print_summary
 from lasgd.storage.run_folder.progress import newest_run, read_state, read_status
+from lasgd.system.interrupts import raise_on_sigint
+from lasgd.system.output import print_line
 
 HELP = (
     "Monitor a training run.\n\nFor a DDP program with LASGD_RUN=FOLDER, for `lasgd train` and for "

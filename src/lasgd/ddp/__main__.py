@@ -18,9 +18,9 @@ import os
 import sys
 from pathlib import Path
 
-from lasgd.common.errors import LasgdError
 from lasgd.ddp import patching
-from lasgd.ddp.notices import report
+from lasgd.errors import LasgdError
+from lasgd.system.output import report
 from lasgd.system.programs import run_module, run_script
 
 

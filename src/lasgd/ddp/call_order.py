@@ -15,8 +15,8 @@ import torch
 import torch.distributed as dist
 from msgspec import Meta
 
-from lasgd.common.protocol import Count, Label
 from lasgd.ddp.program_calls import Call
+from lasgd.network.messaging.protocol import Count, Label
 
 
 class Position(NamedTuple):

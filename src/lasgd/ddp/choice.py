@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from enum import StrEnum, auto
 from statistics import fmean, pvariance
 
-from lasgd.common.errors import InternalError
 from lasgd.ddp.lockstep import LEAD
 from lasgd.ddp.timing import IterationTimes
+from lasgd.errors import InternalError
 
 MIN_SHARE = 0.1
 """Averaging is tried if it would save this share of the time, which is about the statistical

@@ -17,10 +17,6 @@ from zlib import crc32
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.common.devices import is_capturing
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import Count, Seconds
-from lasgd.common.user_input import read_variable
 from lasgd.ddp import optimizers, program_calls
 from lasgd.ddp.call_order import CallLog
 from lasgd.ddp.choice import MIN_SHARE, Choice, Event, State
@@ -36,8 +32,12 @@ from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.timing import IterationTimer, IterationTimes, Kind
 from lasgd.ddp.unaveraged import sampled_checksum
 from lasgd.ddp.unlike_data import GradientComparison
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.protocol import Count, Seconds
 from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
 from lasgd.runtime.workers import CAPTURED_STEP
+from lasgd.system.devices import is_capturing
+from lasgd.system.user_input import read_variable
 
 FIRST_PASSES = 3
 """In the first passes of a training, no rank may lead, so that all decide without a delay."""

@@ -15,21 +15,19 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.transport.gloo import GlooTransport
-from lasgd.communication.transport.peers import Peers
-from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
-from lasgd.core.tensors.dtensors import is_dtensor, local_tensor
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.core.update_rule.families import VARIABLE, family_of
 from lasgd.ddp.link_share import LinkShare
 from lasgd.ddp.lockstep import Status
 from lasgd.ddp.machines import Cluster
-from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.unaveraged import ChangeWatch, read_buffer
+from lasgd.errors import ConfigurationError
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.gloo import GlooTransport
+from lasgd.network.transport.peers import Peers
+from lasgd.network.transport.zeromq import ZmqTransport
 from lasgd.runtime.construction import wait_workers
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.nodes.role_selection import wait_node_role
@@ -40,6 +38,8 @@ from lasgd.runtime.optimizer.step_hooks import (
 )
 from lasgd.runtime.run_plan import RunArguments
 from lasgd.runtime.workers import RankWorkers
+from lasgd.system.output import report
+from lasgd.system.torch_distributed import is_dtensor, local_tensor
 
 IDLE_S = 10.0
 IDLE_STEPS = 4

@@ -12,11 +12,11 @@ from torch._utils import _take_tensors
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from lasgd.common.protocol import Label, require
-from lasgd.core.tensors.dtensors import local_tensor, plain_parts
 from lasgd.ddp.machines import Cluster
+from lasgd.network.messaging.protocol import Label, require
 from lasgd.runtime.optimizer.override import has_torch_step
 from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
+from lasgd.system.torch_distributed import local_tensor, plain_parts
 
 BUCKET_BYTES = 2**26
 

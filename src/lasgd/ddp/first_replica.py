@@ -8,8 +8,8 @@ from typing import Any
 
 from wrapt import register_post_import_hook
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.ddp.attributes import replace
+from lasgd.errors import ConfigurationError
 
 
 @functools.cache

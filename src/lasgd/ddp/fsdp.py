@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp._fully_shard import fully_shard as torch_fully_shard
 
-from lasgd.common import devices
-from lasgd.core.tensors.dtensors import is_dtensor
 from lasgd.ddp import meshes
 from lasgd.ddp.attributes import replace
 from lasgd.ddp.equalizing import wait_mean
 from lasgd.ddp.modes import report_unchanged
 from lasgd.ddp.shards import Grid, ShardReduction, current_grid, wait_grid
+from lasgd.system import devices
+from lasgd.system.torch_distributed import is_dtensor
 
 _obstacle = ""
 

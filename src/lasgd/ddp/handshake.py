@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import PROTOCOL_VERSION, Amount, decode_all, encode
-from lasgd.common.version import __version__
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION, Amount, decode_all, encode
+from lasgd.version import __version__
 
 MESSAGE_BYTES = 256
 MIN_PROBE_BYTES = 2**12

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import time
 
-from lasgd.common.torch_distributed import count_default_collectives
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.transport.peers import Peers
 from lasgd.ddp.machines import Cluster
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.transport.peers import Peers
 from lasgd.system.tcp import limit_sending_rate
+from lasgd.system.torch_distributed import count_default_collectives
 
 MAX_DELAY = 0.04
 MIN_SHARE = 0.2

@@ -18,14 +18,14 @@ from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
 import torch.distributed as dist
 from msgspec import Meta
 
-from lasgd.common.errors import PeerError
-from lasgd.common.protocol import Count, decode, encode
-from lasgd.common.torch_distributed import group_timeout_s
-from lasgd.communication.network.messenger import KEEPALIVE_S, LinkStatus
-from lasgd.communication.transport.peers import Peers
 from lasgd.ddp.call_order import CallLog, Position, find_conflict, group_name, groups_with
-from lasgd.ddp.notices import report
 from lasgd.ddp.timing import IterationTimes
+from lasgd.errors import PeerError
+from lasgd.network.messaging.messenger import KEEPALIVE_S, LinkStatus
+from lasgd.network.messaging.protocol import Count, decode, encode
+from lasgd.network.transport.peers import Peers
+from lasgd.system.output import report
+from lasgd.system.torch_distributed import group_timeout_s
 
 LEAD = 6
 """The number of passes by which a rank may be ahead of the slowest one."""

@@ -11,20 +11,20 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.common.errors import PeerError
-from lasgd.common.torch_distributed import gloo_build, group_timeout_s
-from lasgd.communication.backend.process_group import LoneGroup
-from lasgd.communication.backend.rank_environment import Launch
-from lasgd.communication.network import interfaces
-from lasgd.communication.network.messenger import Contact, Messenger
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.transport.peers import Peers
-from lasgd.communication.transport.selection import create_messenger
-from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.config import MAX_TIMEOUT_S
 from lasgd.ddp.handshake import Handshake
-from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.errors import PeerError
+from lasgd.network.backend.process_group import LoneGroup
+from lasgd.network.backend.rank_environment import Launch
+from lasgd.network.messaging import interfaces
+from lasgd.network.messaging.messenger import Contact, Messenger
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.rendezvous.broadcast import wait_broadcast
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.peers import Peers
+from lasgd.network.transport.selection import create_messenger
+from lasgd.network.transport.zeromq import ZmqTransport
+from lasgd.system.torch_distributed import gloo_build, group_timeout_s
 
 CONNECT_TIMEOUT_S = 10.0
 LAUNCHED_TIMEOUT_S = 60.0

@@ -10,12 +10,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.torch_distributed import has_default_group
-from lasgd.core.tensors.dtensors import is_dtensor
 from lasgd.ddp.equalizing import wait_mean
 from lasgd.ddp.wrapper import TorchDDP
-from lasgd.runtime.membership.broadcast import digest
+from lasgd.errors import ConfigurationError
+from lasgd.network.rendezvous.broadcast import digest
+from lasgd.system.torch_distributed import has_default_group, is_dtensor
 
 
 def mean_model(model: nn.Module) -> nn.Module:

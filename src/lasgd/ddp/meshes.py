@@ -12,12 +12,12 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate
 from torch.utils._pytree import tree_leaves
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.ddp import marks, program_calls
 from lasgd.ddp.attributes import replace
 from lasgd.ddp.own_shards import REMEDY
 from lasgd.ddp.program_calls import Call
 from lasgd.ddp.shards import Grid, current_grid
+from lasgd.errors import ConfigurationError
 
 
 def use_row(grid: Grid, mesh: DeviceMesh) -> None:

@@ -12,9 +12,9 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lasgd.common.errors import unknown_name_error
-from lasgd.common.user_input import read_choice
-from lasgd.ddp.notices import report
+from lasgd.errors import unknown_name_error
+from lasgd.system.output import report
+from lasgd.system.user_input import read_choice
 
 MODES = ("auto", "exact", "averaging", "off")
 IS_OFF = 'the mode is "off"'

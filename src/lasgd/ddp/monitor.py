@@ -9,10 +9,10 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from lasgd.common.errors import format_count
 from lasgd.ddp.engine import Engine
-from lasgd.ddp.notices import format_duration, report
 from lasgd.ddp.timing import IterationTimes
+from lasgd.errors import format_count
+from lasgd.system.output import format_duration, report
 
 REPORT_INTERVAL_S = 300.0
 RECENT_STEPS = 20

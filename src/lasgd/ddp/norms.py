@@ -18,10 +18,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.common.devices import HostCopy, to_device
-from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.ddp.attributes import replace
 from lasgd.ddp.lockstep import LEAD, Projection, Status
+from lasgd.system.devices import HostCopy, to_device
+from lasgd.system.torch_distributed import local_tensor
 
 LENGTH = 251
 """The elements of a projection. It is prime, so that they do not follow a matrix's columns."""

@@ -20,19 +20,19 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.torch_distributed import count_collectives, count_default_collectives
 from lasgd.core.update_rule import families
 from lasgd.ddp.call_order import CallLog
 from lasgd.ddp.lockstep import LEAD, Resumed, Status
 from lasgd.ddp.skips import SkipWatch
 from lasgd.ddp.unaveraged import ChangeWatch
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.optimizer.override import has_known_step, has_torch_step
 from lasgd.runtime.optimizer.step_hooks import (
     find_instances,
     optimizer_parameters,
     wrap_closure,
 )
+from lasgd.system.torch_distributed import count_collectives, count_default_collectives
 
 MAX_PASSES_PER_STEP = 256
 """With more passes per optimizer step, the program probably updates its weights by hand."""

@@ -22,7 +22,6 @@ from torch import Tensor
 from torch._functorch import config as functorch_config
 from torch.utils._pytree import tree_leaves
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.ddp import marks, program_calls
 from lasgd.ddp.attributes import replace
 from lasgd.ddp.call_order import ranks_of
@@ -30,6 +29,7 @@ from lasgd.ddp.machines import Cluster
 from lasgd.ddp.marks import MAX_STATISTIC_ELEMENTS, Marked
 from lasgd.ddp.program_calls import Call
 from lasgd.ddp.shard_numbers import ShardNumbers
+from lasgd.errors import ConfigurationError
 
 REDUCTIONS = ("allreduce", "allreduce_coalesced", "reduce")
 PEER_WAIT_S = 2.0

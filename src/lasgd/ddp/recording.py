@@ -6,15 +6,15 @@ import importlib.util
 import os
 from typing import Any
 
-from lasgd.common.errors import LasgdError
-from lasgd.common.user_input import split_choices, trim
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.ddp.monitor import Monitor
+from lasgd.errors import LasgdError
 from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.storage.recording.recorder import ProgressRecorder
 from lasgd.storage.recording.trackers import TrackerSink, check_trackers
 from lasgd.storage.run_folder.records import RunRecord, Status, environment, write_run
 from lasgd.storage.run_folder.reuse import set_aside_earlier_run
+from lasgd.system.user_input import split_choices, trim
 
 
 class DdpRecorder(ProgressRecorder):

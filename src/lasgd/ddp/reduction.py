@@ -14,11 +14,11 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.futures import Future
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.common.devices import CPU, is_capturing
-from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.core.tensors.flat_layout import is_singular_vector
 from lasgd.ddp.handshake import Handshake
 from lasgd.ddp.unaveraged import read_buffer
+from lasgd.system.devices import CPU, is_capturing
+from lasgd.system.torch_distributed import local_tensor
 
 ROUND_S = 0.002
 CPU_BYTES_PER_S = 500e6

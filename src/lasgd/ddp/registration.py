@@ -13,17 +13,17 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.common.devices import is_out_of_memory
-from lasgd.common.errors import ConfigurationError, LasgdError, PeerError
-from lasgd.common.user_input import read_variable
 from lasgd.config import AveragingConfig
 from lasgd.core.update_rule import families
 from lasgd.ddp.coordinator import Coordinator
 from lasgd.ddp.handshake import Handshake
 from lasgd.ddp.machines import Cluster
 from lasgd.ddp.norms import scale_returned_norms
-from lasgd.ddp.notices import report
 from lasgd.ddp.reduction import DdpReduction
+from lasgd.errors import ConfigurationError, LasgdError, PeerError
+from lasgd.system.devices import is_out_of_memory
+from lasgd.system.output import report
+from lasgd.system.user_input import read_variable
 
 MIN_TIMEOUT_S = 5.0
 NOT_CONNECTED = (

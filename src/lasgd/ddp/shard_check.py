@@ -16,12 +16,12 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from lasgd.common.devices import HostCopy
-from lasgd.common.protocol import decode, encode
-from lasgd.communication.transport.peers import Peers
 from lasgd.config import MAX_TIMEOUT_S
-from lasgd.core.tensors.dtensors import plain_parts
 from lasgd.ddp.lockstep import LEAD
+from lasgd.network.messaging.protocol import decode, encode
+from lasgd.network.transport.peers import Peers
+from lasgd.system.devices import HostCopy
+from lasgd.system.torch_distributed import plain_parts
 
 INTERVAL_PASSES = 4
 MAX_PIECES = 16

@@ -20,8 +20,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.common.torch_distributed import group_timeout_s
-from lasgd.core.tensors.dtensors import plain_parts
 from lasgd.ddp import modes
 from lasgd.ddp.coordinator import Coordinator
 from lasgd.ddp.first_replica import save_first_replica
@@ -31,6 +29,7 @@ from lasgd.ddp.own_shards import OwnShards
 from lasgd.ddp.reduction import Reduction
 from lasgd.ddp.registration import NOT_CONNECTED, wait_connected
 from lasgd.ddp.shard_check import ShardCheck
+from lasgd.system.torch_distributed import group_timeout_s, plain_parts
 
 FAST_GPU_BYTES_PER_S = 5e9
 """On a faster link, which is InfiniBand or RoCE, a program on GPUs is left as it is. The choice

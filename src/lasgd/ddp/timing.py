@@ -13,8 +13,8 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch.autograd import Variable
 
-from lasgd.common.devices import Timestamp, has_streams, use_stream
-from lasgd.common.protocol import Seconds
+from lasgd.network.messaging.protocol import Seconds
+from lasgd.system.devices import Timestamp, has_streams, use_stream
 
 MAX_PASSES = 16
 """An iteration ends after this many passes, even if a wrapper has had none."""

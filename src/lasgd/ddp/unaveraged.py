@@ -15,9 +15,9 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from lasgd.common.devices import HostCopy
-from lasgd.core.tensors.dtensors import local_tensor
 from lasgd.ddp.lockstep import Checksums, Collator, Status
+from lasgd.system.devices import HostCopy
+from lasgd.system.torch_distributed import local_tensor
 
 INTERVAL_PASSES = 8
 """The passes between two samples, each of which costs a few kernels per tensor."""

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.common.devices import HostCopy, to_device
 from lasgd.core.status.health import PersistenceTest
-from lasgd.core.tensors.dtensors import is_dtensor
 from lasgd.ddp.lockstep import Collator, Signs, Status
+from lasgd.system.devices import HostCopy, to_device
+from lasgd.system.torch_distributed import is_dtensor
 
 ELEMENTS = 256
 WINDOW_STEPS = 2

@@ -14,9 +14,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.ddp import modes
-from lasgd.ddp.notices import report
+from lasgd.errors import ConfigurationError
+from lasgd.system.output import report
 
 if TYPE_CHECKING:
     from lasgd.ddp.reduction import DdpReduction

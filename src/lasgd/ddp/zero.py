@@ -19,13 +19,13 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.update_rule.families import find_family
 from lasgd.ddp import marks, zero_checkpoints, zero_writes
 from lasgd.ddp.attributes import replace
 from lasgd.ddp.equalizing import wait_mean
 from lasgd.ddp.modes import report_unchanged
 from lasgd.ddp.shards import Grid, ShardReduction, current_grid, wait_grid
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.optimizer.step_hooks import CopySafeHook
 
 RELEASES = (0, 16), (0, 20)

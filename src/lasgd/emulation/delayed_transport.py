@@ -12,18 +12,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.common.errors import PeerError, format_ranks
-from lasgd.communication.transport import cost
-from lasgd.communication.transport.base import (
+from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
+from lasgd.emulation.cluster.spec import Link
+from lasgd.errors import PeerError, format_ranks
+from lasgd.network.transport import cost
+from lasgd.network.transport.base import (
     DDPProcessGroup,
     P2PMessage,
     P2PTransport,
     Rows,
     Transport,
 )
-from lasgd.communication.transport.gloo_process_group import megabytes
-from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
-from lasgd.emulation.cluster.spec import Link
+from lasgd.network.transport.gloo_process_group import megabytes
 
 
 class EmulatedLink:

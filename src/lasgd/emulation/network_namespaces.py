@@ -36,9 +36,9 @@ from pathlib import Path
 
 import filelock
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.emulation.cluster.network_model import STANDARD_MTU_BYTES, frame_bytes, mtu_bytes
 from lasgd.emulation.cluster.spec import Link
+from lasgd.errors import ConfigurationError
 from lasgd.system.host import IS_LINUX, NAME
 
 MAX_RANKS = 64

@@ -14,14 +14,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from lasgd.common import devices
-from lasgd.common.errors import InternalError
 from lasgd.config import AveragingConfig
 from lasgd.core.status.rank_counters import RECENT_STEPS
 from lasgd.emulation.cluster.spec import ClusterSpec
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
+from lasgd.errors import InternalError
 from lasgd.launcher.processes.rank_main import SUPERVISOR_PID_VARIABLE
 from lasgd.runtime.averaging import Averaging
+from lasgd.system import devices
 
 
 class SlowStepEmulator:

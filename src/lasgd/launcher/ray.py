@@ -12,14 +12,14 @@ import os
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from lasgd.common.errors import ConfigurationError, PeerError, format_error
-from lasgd.common.extras import require
-from lasgd.common.protocol import decode_text
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_client import SharedStore, StoreClient
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_messages import RankAllocation
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_messages import RankAllocation
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import ConfigurationError, PeerError, format_error
+from lasgd.network.messaging.protocol import decode_text
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_client import SharedStore, StoreClient
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.system.extras import require
 
 try:
     import ray.train

@@ -11,7 +11,7 @@ import torch
 from pydantic import BaseModel, Field
 from torch import Tensor, nn
 
-from lasgd.common.errors import ConfigurationError, DataError
+from lasgd.errors import ConfigurationError, DataError
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import open_image
 from lasgd.recipe.data.preprocessing import Preprocessing

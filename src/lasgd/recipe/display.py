@@ -14,11 +14,11 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from lasgd.common.errors import format_count, format_ranks
-from lasgd.ddp.notices import format_duration
-from lasgd.launcher.processes.escaping_console import EscapingConsole
+from lasgd.errors import format_count, format_ranks
 from lasgd.storage.run_folder.progress import HEARTBEAT_TIMEOUT_S, read_state
 from lasgd.storage.run_folder.records import RunRecord, read_run
+from lasgd.system.escaping_console import EscapingConsole
+from lasgd.system.output import format_duration
 
 POLL_INTERVAL_S = 1.0
 LOG_INTERVAL_S = 10.0

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from lasgd import DataError, LasgdError
-from lasgd.common.errors import escape_controls
+from lasgd.errors import escape_controls
 from lasgd.recipe.data.batches import validation_loader
 from lasgd.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
 from lasgd.recipe.data.images import format_names

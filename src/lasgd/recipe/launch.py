@@ -10,17 +10,16 @@ from dataclasses import replace
 from pathlib import Path
 
 import lasgd
-from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.emulation import network_namespaces
 from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.elastic.hosting import Lighthouse, serve_local_run
 from lasgd.launcher.elastic.local_ranks import ElasticAgent, torchrun_environment
 from lasgd.launcher.elastic.rank_outcomes import MachineResult, describe_script_failure
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
-from lasgd.launcher.processes.safe_output import print_line
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
+from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
 from lasgd.recipe.display import ProgressDisplay, print_summary
 from lasgd.recipe.settings import TrainSettings
 from lasgd.recipe.stored_settings import write_settings
@@ -35,6 +34,7 @@ from lasgd.storage.run_folder.records import (
 from lasgd.storage.run_folder.records import environment as machine_environment
 from lasgd.system import files
 from lasgd.system.host import loopback_interface
+from lasgd.system.output import print_line
 from lasgd.system.signals import SIGKILL
 
 TRAIN = ("-P", "-m", "lasgd.launcher.processes.rank_main", "lasgd.recipe.rank")

@@ -19,7 +19,7 @@ import torch
 from PIL import Image
 from torch import Tensor, nn
 
-from lasgd.common.errors import ConfigurationError, format_error, unknown_name_error
+from lasgd.errors import ConfigurationError, format_error, unknown_name_error
 from lasgd.recipe.data.preprocessing import Preprocessing
 
 PreprocessingPair = tuple[Preprocessing, Callable[[Image.Image], Tensor]]

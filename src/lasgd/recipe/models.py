@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from lasgd.common.errors import ConfigurationError, format_error, unknown_name_error
+from lasgd.errors import ConfigurationError, format_error, unknown_name_error
 from lasgd.recipe.model_libraries import build_library_model
 from lasgd.recipe.settings import is_import_path, is_library_model
 

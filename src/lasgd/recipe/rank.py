@@ -23,11 +23,9 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 import lasgd
-from lasgd.common import devices
-from lasgd.common.interrupts import graceful_stop, signal_handler
-from lasgd.common.rank_state_file import INTERRUPTED
 from lasgd.emulation.slow_steps import RankEmulator, with_delays
 from lasgd.launcher.processes.rank_main import SUPERVISOR_PID_VARIABLE
+from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
 from lasgd.recipe import evaluation, training
 from lasgd.recipe.classifier import save_classifier
 from lasgd.recipe.data.batches import Batch, training_loader
@@ -40,6 +38,8 @@ from lasgd.storage.run_folder.records import (
     read_run,
     update_run,
 )
+from lasgd.system import devices
+from lasgd.system.interrupts import graceful_stop, signal_handler
 from lasgd.system.signals import STOP_SIGNALS, hold_sigint
 
 

@@ -17,8 +17,8 @@ from pydantic import (
     model_validator,
 )
 
-from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition, split_terms
+from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.system.host import ranks_sharing_cores, usable_cores
 from lasgd.system.terminal import quote_command
 

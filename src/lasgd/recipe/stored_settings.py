@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.recipe.settings import TrainSettings, option
 from lasgd.storage.run_folder.records import SETTINGS_FILE, read_versioned, write_versioned
 

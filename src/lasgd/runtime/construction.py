@@ -6,9 +6,9 @@ import itertools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from lasgd.common.protocol import decode, decode_all, encode
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.network.messaging.protocol import decode, decode_all, encode
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.optimizer.override import has_low_precision
 from lasgd.runtime.optimizer.step_hooks import optimizer_parameters

@@ -10,14 +10,14 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
-from lasgd.common.errors import ConfigurationError, PeerError
 from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 from lasgd.core.tensors.flat_layout import memory_key
 from lasgd.core.update_rule.latest_mean import LatestMean
+from lasgd.errors import ConfigurationError, PeerError
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.run_ending import RunEnding
 from lasgd.runtime.workers import RankWorkers
+from lasgd.system.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 
 
 class MeanModelProvider:

@@ -11,13 +11,13 @@ from collections.abc import Callable
 
 import torch
 
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, format_bytes
 from lasgd.core.model.fragment_store import estimate_bytes
 from lasgd.core.model.replica import Replica
 from lasgd.core.tensors.host_fallback import HostFallback
+from lasgd.errors import ConfigurationError, format_bytes
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.run_plan import RunPlan
+from lasgd.system import devices
 
 MEASURED_STEPS = 2
 """The first step creates the optimizer's state, so only the second step shows the peak."""

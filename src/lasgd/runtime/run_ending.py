@@ -8,14 +8,14 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from lasgd.common.errors import ConfigurationError, InternalError
 from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.core.status.header import is_requested
 from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.errors import ConfigurationError, InternalError
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.membership.final_rounds import wait_equal_buffers, wait_late_writes
 from lasgd.runtime.workers import RankWorkers
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 WARN_AFTER_IDLE_STEPS = 10
 """How long a rank whose loop has ended waits for the other ranks before it warns, in steps."""

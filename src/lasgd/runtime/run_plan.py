@@ -10,10 +10,10 @@ from typing import Any
 from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm, find
-from lasgd.common.rank_state_file import detail_level
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.rendezvous.rank_state_file import detail_level
 from lasgd.runtime.nodes.role import Role
 
 UNLIMITED_SAMPLES = 10**15

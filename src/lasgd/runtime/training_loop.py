@@ -16,12 +16,11 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import IntervalCallback
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.data.batch_iterator import Batch, BatchIterator, LoopPosition
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
@@ -30,6 +29,7 @@ from lasgd.runtime.run_ending import RunEnding
 from lasgd.runtime.seeding import RunSeeds, reseed_after_resume
 from lasgd.runtime.usage_checks import UsageChecks
 from lasgd.runtime.workers import RankWorkers
+from lasgd.system.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 
 
 class Leadership:

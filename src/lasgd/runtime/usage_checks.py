@@ -16,13 +16,13 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.common.errors import ConfigurationError, format_ranks
-from lasgd.common.torch_distributed import count_default_collectives
 from lasgd.core.status.header import RankMetricField, RankStatusField
 from lasgd.core.status.rank_counters import RankCounters
+from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.optimizer.step_hooks import CopySafeHook
 from lasgd.runtime.run_plan import RunPlan
+from lasgd.system.torch_distributed import count_default_collectives
 
 
 def batch_tensors(batch: Any) -> Iterator[Tensor]:

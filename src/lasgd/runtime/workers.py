@@ -8,16 +8,14 @@ from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, format_count
 from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.agreement.timeouts import THREAD_TIMEOUT_S
 from lasgd.core.model.hooks import NO_HOOKS, ReplicaHooks
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.health import WARM_UP_STEPS
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.status.weighting import SizeWeighting
 from lasgd.core.update_rule.hyperparameters import Conditions
+from lasgd.errors import ConfigurationError, format_count
 from lasgd.runtime.data.shared_samples import SharedData
 from lasgd.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.runtime.engine.communicator import Communicator
@@ -42,6 +40,8 @@ from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
 from lasgd.runtime.optimizer.step_hooks import OptimizerHooks, clear_state
 from lasgd.runtime.placement import Placement, begins_on_host
 from lasgd.runtime.run_plan import RunPlan
+from lasgd.system import devices
+from lasgd.system.timeouts import THREAD_TIMEOUT_S
 
 DESCRIBED_STEPS = (100, 1000, 10_000, 100_000)
 """After these steps, the update rule is described again, for the measured rounds."""

@@ -19,15 +19,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.common import devices
-from lasgd.common.errors import LasgdError
 from lasgd.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
 from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.ddp.registration import current_coordinator
 from lasgd.ddp.wrapper import DistributedDataParallel
+from lasgd.errors import LasgdError
 from lasgd.selftest.workload import Busy, Training
+from lasgd.system import devices
 
 PARAMETERS = 50_000
 BLOCK_STEPS = 20

@@ -11,13 +11,13 @@ import psutil
 import torch
 from torch import nn
 
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, format_bytes
-from lasgd.common.protocol import Seconds
 from lasgd.ddp.registration import current_coordinator, wait_ended
 from lasgd.ddp.wrapper import DistributedDataParallel, TorchDDP
+from lasgd.errors import ConfigurationError, format_bytes
+from lasgd.network.messaging.protocol import Seconds
 from lasgd.selftest.reporting import Forecast, Measurement
 from lasgd.selftest.workload import Busy, Training, time_call
+from lasgd.system import devices
 from lasgd.system.host import available_memory_bytes
 
 TRAINING_S = 50.0

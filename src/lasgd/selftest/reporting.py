@@ -10,9 +10,9 @@ from pathlib import Path
 import msgspec
 import torch
 
-from lasgd.common.errors import escape_controls, format_bytes, format_ranks
-from lasgd.ddp.notices import format_duration
+from lasgd.errors import escape_controls, format_bytes, format_ranks
 from lasgd.launcher.network.invitation import INVITATION
+from lasgd.system.output import format_duration
 
 RESULTS_FILE = "results.json"
 HEARTBEAT_FILE = "heartbeat"

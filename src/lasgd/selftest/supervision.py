@@ -22,19 +22,19 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.common.interrupts import signal_handler
-from lasgd.common.protocol import PROTOCOL_VERSION
-from lasgd.common.version import __version__
-from lasgd.communication.backend.initialization import EncryptedStore
-from lasgd.communication.backend.rank_environment import Launch
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_client import StoreClient
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.processes.child import ChildProcess, describe_exit, wait_stopped
-from lasgd.launcher.processes.safe_output import print_line
+from lasgd.network.backend.initialization import EncryptedStore
+from lasgd.network.backend.rank_environment import Launch
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_client import StoreClient
 from lasgd.selftest import reporting
 from lasgd.selftest.reporting import RankResults
+from lasgd.system import devices
+from lasgd.system.interrupts import signal_handler
+from lasgd.system.output import print_line
+from lasgd.version import __version__
 
 T = TypeVar("T")
 

@@ -17,8 +17,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, LasgdError, PeerError
+from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.selftest.checks import Checks
 from lasgd.selftest.forecast import check_size, wait_forecast
 from lasgd.selftest.reporting import (
@@ -29,7 +28,7 @@ from lasgd.selftest.reporting import (
     Blame,
     RankResults,
 )
-from lasgd.system import signals
+from lasgd.system import devices, signals
 from lasgd.system.files import atomic_write
 from lasgd.system.process_trees import die_with_parent
 

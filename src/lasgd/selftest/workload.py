@@ -13,7 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.common import devices
+from lasgd.system import devices
 
 BLOCKS = 8
 FEATURES = 16

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import platformdirs
 
-from lasgd.common.errors import LasgdError
+from lasgd.errors import LasgdError
 from lasgd.system import host
 
 if sys.platform == "win32":

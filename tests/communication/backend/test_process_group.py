@@ -13,13 +13,13 @@ import torch
 import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.common.errors import PeerError
-from lasgd.common.torch_distributed import group_timeout_s
-from lasgd.communication.backend import collectives, functions
-from lasgd.communication.backend.collectives import END_CHANNEL, Members
-from lasgd.communication.backend.initialization import GroupFactory
-from lasgd.communication.backend.process_group import EncryptedProcessGroup
-from lasgd.communication.backend.rank_environment import Launch
+from lasgd.errors import PeerError
+from lasgd.network.backend import collectives, functions
+from lasgd.network.backend.collectives import END_CHANNEL, Members
+from lasgd.network.backend.initialization import GroupFactory
+from lasgd.network.backend.process_group import EncryptedProcessGroup
+from lasgd.network.backend.rank_environment import Launch
+from lasgd.system.torch_distributed import group_timeout_s
 from messengers import messengers
 
 HOSTS = ["first", "first", "second"]
@@ -178,7 +178,7 @@ def test_a_group_within_a_machine_has_the_requested_backend(
 
     create.Options = SimpleNamespace
     monkeypatch.setattr(dist, "ProcessGroupNCCL", create, raising=False)
-    monkeypatch.setattr("lasgd.common.devices.accelerator_type", lambda: "cuda")
+    monkeypatch.setattr("lasgd.system.devices.accelerator_type", lambda: "cuda")
     factory = GroupFactory.__new__(GroupFactory)
     launch = Launch("run", 0, 0, HOSTS, "", "", str(tmp_path), None)
     vars(factory).update(_launch=launch, _prefix="0", _own_backend=default, _bound_device=None)

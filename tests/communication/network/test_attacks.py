@@ -10,10 +10,10 @@ import sys
 import pytest
 
 from helpers import LIMIT_S
-from lasgd.communication.network.messenger import Messenger
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.network.store_server import StoreServer
+from lasgd.network.messaging.messenger import Messenger
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.messaging.store_server import StoreServer
 from messengers import UNREACHABLE
 from port_attacks import ATTEMPTS, flood, relay_attack, zeromq_attack
 

@@ -10,10 +10,10 @@ import sys
 import pytest
 
 from helpers import LIMIT_S
-from lasgd.communication.network import authentication, sockets
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_client import StoreClient
-from lasgd.communication.network.store_server import StoreServer
+from lasgd.network.messaging import authentication, sockets
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_client import StoreClient
+from lasgd.network.messaging.store_server import StoreServer
 from lasgd.system import tcp
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="blocking connections needs Linux")

@@ -7,8 +7,8 @@ import socket
 import psutil
 import pytest
 
-from lasgd.common.errors import PeerError
-from lasgd.communication.network.interfaces import configured_interface, local_address, nccl_address
+from lasgd.errors import PeerError
+from lasgd.network.messaging.interfaces import configured_interface, local_address, nccl_address
 
 
 def loopback() -> str:
@@ -63,6 +63,6 @@ def test_the_interfaces_of_nccl_are_preferred_to_the_route(monkeypatch, variable
     addresses = {"lo": "127.0.0.1", "docker0": "172.17.0.1", "eth0": "10.0.0.1"}
     addresses |= {"ib0": "10.1.0.1", "ib1": "10.2.0.1"}
     table = {name: [address] for name, address in addresses.items()}
-    monkeypatch.setattr("lasgd.communication.network.interfaces.interfaces", lambda: table)
+    monkeypatch.setattr("lasgd.network.messaging.interfaces.interfaces", lambda: table)
     monkeypatch.setenv("NCCL_SOCKET_IFNAME", variable)
     assert nccl_address("10.0.0.1") == expected

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.communication.network.interfaces import machine_id
+from lasgd.network.messaging.interfaces import machine_id
 from lasgd.system import host
 
 

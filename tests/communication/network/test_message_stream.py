@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.communication.network.congestion import (
+from lasgd.network.messaging.congestion import (
     INITIAL_WINDOW_BYTES,
     MIN_WINDOW_BYTES,
     RecentRange,
 )
-from lasgd.communication.network.message_stream import (
+from lasgd.network.messaging.message_stream import (
     Message,
     MessageStream,
     OutgoingMessage,

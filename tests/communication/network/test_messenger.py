@@ -8,11 +8,11 @@ import pytest
 from zmq.utils import garbage
 
 from helpers import LIMIT_S
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network.messenger import Messenger
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.network.store_server import StoreServer
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.messenger import Messenger
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.messaging.store_server import StoreServer
 from messengers import SECRET, UNREACHABLE, messengers
 from training_runs import wait_until
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.communication.network.relay import ECHO, ENVELOPE, HELLO, NO_NAME, Relay
+from lasgd.network.messaging.relay import ECHO, ENVELOPE, HELLO, NO_NAME, Relay
 
 SENDER, RECEIVER = b"s" * 8, b"r" * 8
 

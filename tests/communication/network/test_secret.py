@@ -7,8 +7,8 @@ import tempfile
 
 import pytest
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network.secret import Secret
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.secret import Secret
 
 
 def test_it_comes_from_the_environment_or_from_a_file_or_from_nowhere(tmp_path):

@@ -14,12 +14,12 @@ import pytest
 import zmq
 
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network import authentication, store_server
-from lasgd.communication.network import key_value_service as key_values
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_client import SharedStore, StoreClient, StoreRequestError
-from lasgd.communication.network.store_server import MAX_VALUE_BYTES, REQUEST_HEADER, StoreServer
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging import authentication, store_server
+from lasgd.network.messaging import key_value_service as key_values
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_client import SharedStore, StoreClient, StoreRequestError
+from lasgd.network.messaging.store_server import MAX_VALUE_BYTES, REQUEST_HEADER, StoreServer
 from ports import free_port
 
 SECRET = Secret("correct horse battery staple")
@@ -103,7 +103,7 @@ def test_a_client_finds_the_server_again_after_a_restart():
 def test_a_request_that_is_sent_again_over_another_connection_is_done_once(
     server, store, monkeypatch
 ):
-    monkeypatch.setattr("lasgd.communication.network.store_client.os.urandom", lambda n: b"n" * n)
+    monkeypatch.setattr("lasgd.network.messaging.store_client.os.urandom", lambda n: b"n" * n)
     with contextlib.closing(StoreClient(server.address, SECRET)) as other:
         assert store.claim("a", b"1") == b"1"
         assert SharedStore(other, LIMIT_S).claim("b", b"2") == b"1"  # the reply to the first

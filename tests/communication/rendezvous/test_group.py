@@ -12,11 +12,11 @@ import torch
 import lasgd
 from helpers import LIMIT_S, small_model, until_finished
 from lasgd import AveragingConfig, ConfigurationError, PeerError, RankGroup
-from lasgd.common.errors import MalformedMessageError
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.group import StaticRendezvous
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import MalformedMessageError
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.rendezvous.group import StaticRendezvous
 from scripted_network import ScriptedNetwork
 
 

@@ -7,14 +7,14 @@ from contextlib import closing
 import pytest
 
 from helpers import LIMIT_S
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.network.store_client import SharedStore, StoreClient
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.rendezvous.lighthouse_client import LighthouseRendezvous
-from lasgd.communication.rendezvous.membership_service import MembershipService
-from lasgd.communication.transport.gloo import GlooTransport
+from lasgd.elastic.lighthouse.client import LighthouseRendezvous
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.messaging.store_client import SharedStore, StoreClient
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.gloo import GlooTransport
 from training_runs import wait_until
 
 

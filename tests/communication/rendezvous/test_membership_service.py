@@ -6,9 +6,7 @@ import json
 
 import pytest
 
-from lasgd.common.protocol import PROTOCOL_VERSION
-from lasgd.communication.network.key_value_service import RequestRejected
-from lasgd.communication.rendezvous.membership_service import (
+from lasgd.elastic.lighthouse.membership_service import (
     HEARTBEAT_TIMEOUT_S,
     INITIAL_MEMBERS_TIMEOUT_S,
     MODEL_LOST_TIMEOUT_S,
@@ -17,7 +15,9 @@ from lasgd.communication.rendezvous.membership_service import (
     STARTUP_HEARTBEAT_TIMEOUT_S,
     MembershipService,
 )
-from lasgd.communication.rendezvous.process_table import MAX_PAUSE_S
+from lasgd.elastic.lighthouse.process_table import MAX_PAUSE_S
+from lasgd.network.messaging.key_value_service import RequestRejected
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
 
 SAME = "the generation that it is in"
 CONTACTS = [[f"{rank:016x}"] for rank in range(3)]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 
-from lasgd.common.protocol import encode
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.network.messaging.protocol import encode
 
 
 def test_a_rank_that_was_connecting_during_the_restart_gets_a_new_generation_and_no_empty_one():

@@ -13,11 +13,11 @@ import pytest
 import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_client import SharedStore, StoreClient
-from lasgd.communication.rendezvous import torchrun
-from lasgd.communication.rendezvous.torchrun import (
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_client import SharedStore, StoreClient
+from lasgd.network.rendezvous import torchrun
+from lasgd.network.rendezvous.torchrun import (
     _connect_bootstrap_store,
     _StoreDiscovery,
     wait_peers,

@@ -8,12 +8,12 @@ import torch.distributed as dist
 
 from group_contract import GroupContract
 from helpers import LIMIT_S, wait_all
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.rendezvous.torchrun import wait_peers
-from lasgd.communication.transport.gloo import GlooTransport
-from lasgd.communication.transport.gloo_process_group import GlooProcessGroup
-from lasgd.communication.transport.selection import TransportSelector
-from lasgd.communication.transport.zeromq import ZmqTransport
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.rendezvous.torchrun import wait_peers
+from lasgd.network.transport.gloo import GlooTransport
+from lasgd.network.transport.gloo_process_group import GlooProcessGroup
+from lasgd.network.transport.selection import TransportSelector
+from lasgd.network.transport.zeromq import ZmqTransport
 from messengers import messengers, peers_of
 from scripted_network import ScriptedNetwork
 

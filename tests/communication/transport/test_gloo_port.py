@@ -13,11 +13,11 @@ import torch
 import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.common.errors import PeerError
-from lasgd.communication.network import sockets
-from lasgd.communication.transport import gloo_process_group
-from lasgd.communication.transport.gloo import GlooTransport
-from lasgd.communication.transport.gloo_process_group import GlooProcessGroup
+from lasgd.errors import PeerError
+from lasgd.network.messaging import sockets
+from lasgd.network.transport import gloo_process_group
+from lasgd.network.transport.gloo import GlooTransport
+from lasgd.network.transport.gloo_process_group import GlooProcessGroup
 from lasgd.system import tcp
 from messengers import local_peers, messengers, peers_of
 

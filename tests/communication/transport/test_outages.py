@@ -7,12 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from helpers import LIMIT_S
-from lasgd.common.errors import PeerError
-from lasgd.communication.network import messenger
-from lasgd.communication.network.messenger import Messenger
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.transport import peers
+from lasgd.errors import PeerError
+from lasgd.network.messaging import messenger
+from lasgd.network.messaging.messenger import Messenger
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.transport import peers
 from messengers import SECRET, UNREACHABLE, messengers, peers_of
 from training_runs import wait_until
 

@@ -15,7 +15,7 @@ import tempfile, threading, time
 from datetime import timedelta
 import torch
 import torch.distributed as dist
-from lasgd.communication.transport.gloo_process_group import release_process_group
+from lasgd.network.transport.gloo_process_group import release_process_group
 
 store = dist.FileStore(tempfile.mktemp(), 2)
 groups = [None, None]

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from helpers import LIMIT_S
-from lasgd.common.errors import PeerError
-from lasgd.communication.transport import p2p as zmq_p2p
-from lasgd.communication.transport.p2p import _HEADER, ZmqP2PTransport
+from lasgd.errors import PeerError
+from lasgd.network.transport import p2p as zmq_p2p
+from lasgd.network.transport.p2p import _HEADER, ZmqP2PTransport
 from messengers import messengers, peers_of
 from p2p_contract import P2PContract
 from scripted_network import ScriptedNetwork

@@ -8,16 +8,16 @@ import pytest
 import torch
 
 from helpers import LIMIT_S, raise_any, slow, wait_all
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.network import message_stream
-from lasgd.communication.network.congestion import CongestionWindow
-from lasgd.communication.network.messenger import Contact
-from lasgd.communication.network.sockets import listen, parse_address
-from lasgd.communication.transport import selection
-from lasgd.communication.transport.base import Segment
-from lasgd.communication.transport.peers import Peers
-from lasgd.communication.transport.selection import TransportSelector, create_messenger
-from lasgd.communication.transport.zeromq import ZmqTransport
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.messaging import message_stream
+from lasgd.network.messaging.congestion import CongestionWindow
+from lasgd.network.messaging.messenger import Contact
+from lasgd.network.messaging.sockets import listen, parse_address
+from lasgd.network.transport import selection
+from lasgd.network.transport.base import Segment
+from lasgd.network.transport.peers import Peers
+from lasgd.network.transport.selection import TransportSelector, create_messenger
+from lasgd.network.transport.zeromq import ZmqTransport
 from messengers import SECRET, UNREACHABLE, messengers, peers_of
 
 
@@ -181,7 +181,7 @@ def test_only_linux_ranks_with_one_release_of_gloo_choose_it(systems):
 @pytest.mark.slow
 def test_a_collective_fails_when_its_silent_peer_is_forgotten(monkeypatch):
     """That happens at once on a machine whose monotonic clock has counted a long sleep."""
-    monkeypatch.setattr("lasgd.communication.network.messenger.FORGET_S", 1.5)
+    monkeypatch.setattr("lasgd.network.messaging.messenger.FORGET_S", 1.5)
     with messengers(1) as [own]:
         peers = Peers(own, [own.contact, Contact("ab" * 8)], "run")
         with pytest.raises(PeerError, match="Silent: rank 1"):

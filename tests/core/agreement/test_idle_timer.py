@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from lasgd.core.agreement import timeouts
+from lasgd.system import timeouts
 
 
 def test_the_timeout_counts_from_the_latest_progress(monkeypatch):

@@ -9,7 +9,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.members import HealthIncident
 from lasgd.core.agreement.round_plan import INITIAL_ROUND_INTERVAL_S, MAX_ROUND_INTERVAL_S
@@ -17,6 +16,7 @@ from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import AllReduceResult, FailedResponse
 from lasgd.core.status.header import MAX_FIRST_STEP_S, RankStatusField, full_row, own_header
 from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags, StalenessStats
+from lasgd.errors import ConfigurationError
 
 
 def counters(samples=0, step_s=0.0, wants_stop=False, **fields) -> RankCounters:

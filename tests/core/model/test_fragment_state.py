@@ -7,10 +7,10 @@ from itertools import product
 import pytest
 import torch
 
-from lasgd.common.errors import InternalError
 from lasgd.core.model.fragment_state import MOVES, FragmentState, ResidualState
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.core.tensors.fragment_views import FragmentViews
+from lasgd.errors import InternalError
 from scripted_driver import Point
 
 EVENTS = {event for _, event in MOVES}

@@ -11,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.collectives.requests import AllReduceResult, FailedResponse
 from lasgd.core.model.fragment_state import ResidualState
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.errors import ConfigurationError
 from scripted_driver import Point, Ranks, towards, vector
 
 

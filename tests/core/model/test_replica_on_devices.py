@@ -17,8 +17,6 @@ import torch
 from torch import nn
 
 import simulated_device
-from lasgd.common import devices
-from lasgd.common.errors import PeerError
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.codecs import find_codec
 from lasgd.core.collectives.compressed_all_reduce import add_update
@@ -30,7 +28,9 @@ from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.tensors import stream_fences
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.core.tensors.host_fallback import HostFallback
+from lasgd.errors import PeerError
 from lasgd.runtime.engine.averager import CompressingAverager
+from lasgd.system import devices
 from simulated_devices import on_devices
 
 CPU = torch.device("cpu")

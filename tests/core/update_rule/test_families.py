@@ -7,9 +7,9 @@ import torch
 
 import lasgd
 from helpers import small_model, wait_all
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.update_rule import families
 from lasgd.core.update_rule.families import CLASSES, VARIABLE, find_family
+from lasgd.errors import ConfigurationError
 from scripted_network import ScriptedNetwork
 
 

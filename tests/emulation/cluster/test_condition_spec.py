@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.transport.cost import ring_all_reduce_s
 from lasgd.emulation.cluster.spec import PRESETS, ClusterSpec, Link, parse_condition
+from lasgd.errors import ConfigurationError
+from lasgd.network.transport.cost import ring_all_reduce_s
 from lasgd.recipe.settings import SimulationSettings
 
 

@@ -12,13 +12,13 @@ import torch
 from idle_ranks import Idle, idle_replica
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.common.errors import InternalError
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import AllReduceMean
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.errors import InternalError
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from scripted_driver import Point

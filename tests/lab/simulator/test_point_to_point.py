@@ -15,7 +15,6 @@ from hypothesis import strategies as st
 
 from idle_ranks import Idle, idle_replica
 from lasgd.algorithms.registry import Algorithm
-from lasgd.common.errors import InternalError
 from lasgd.core import subroutines
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import (
@@ -29,6 +28,7 @@ from lasgd.core.collectives.requests import (
     WaitNextGossip,
 )
 from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
+from lasgd.errors import InternalError
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.messages import SimulatedConnections
 from lasgd.lab.simulator.rank_state import SimulatedRank

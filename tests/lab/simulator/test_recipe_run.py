@@ -11,8 +11,8 @@ import torch
 
 from lasgd.algorithms import registry
 from lasgd.commands.app import main
-from lasgd.common.errors import ConfigurationError, DivergenceError
 from lasgd.emulation.cluster.spec import parse_condition
+from lasgd.errors import ConfigurationError, DivergenceError
 from lasgd.lab.simulator import recipe_run
 from lasgd.lab.simulator.recipe_run import ShardBatches, run_simulation
 from lasgd.recipe import training

@@ -10,10 +10,10 @@ from unittest import mock
 
 import pytest
 
-from lasgd.common.protocol import PROTOCOL_VERSION
 from lasgd.launcher.control import heartbeat
 from lasgd.launcher.control.heartbeat import Heartbeat, RunStatus, first_report
 from lasgd.launcher.elastic.run_outcome import ElasticReport
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
 
 LIMIT_S = 10.0
 

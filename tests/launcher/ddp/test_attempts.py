@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from lasgd.common.protocol import PROTOCOL_VERSION
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
 from lasgd.launcher.ddp.attempts import (
     ROOT_CAUSE_S,
@@ -17,6 +16,7 @@ from lasgd.launcher.ddp.attempts import (
     RunSettings,
 )
 from lasgd.launcher.ddp.command_digests import digest_parts, find_differences
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
 
 FAILURE = Outcome(3, "rank 1 has failed", restarts=True)
 

@@ -51,7 +51,7 @@ if eval(os.environ["SAVES_IF"]):
 """
 IS_RANK_0_LOST = "0 not in averaging.runtime.run_state.members"
 IS_IMPATIENT = """
-from lasgd.communication.rendezvous import lighthouse_client
+from lasgd.elastic.lighthouse import client as lighthouse_client
 lighthouse_client.OUTAGE_S = 0.5
 lighthouse_client.MAX_OUTAGE_S = {}
 """

@@ -6,8 +6,7 @@ import signal
 
 import pytest
 
-from lasgd.common.rank_state_file import INTERRUPTED
-from lasgd.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
+from lasgd.elastic.lighthouse.membership_messages import MODEL_LOST_MESSAGE
 from lasgd.launcher.elastic.rank_outcomes import (
     MachineResult,
     RankOutcome,
@@ -17,6 +16,7 @@ from lasgd.launcher.elastic.rank_outcomes import (
 )
 from lasgd.launcher.processes.rank_main import RankErrorReport
 from lasgd.launcher.processes.supervisor import RankExit
+from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
 from lasgd.system.signals import SIGKILL
 
 

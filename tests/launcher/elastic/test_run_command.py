@@ -13,7 +13,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 
-from lasgd.common.extras import EXTRAS
+from lasgd.system.extras import EXTRAS
 from training_runs import Command, running, wait_until
 
 pytestmark = pytest.mark.processes

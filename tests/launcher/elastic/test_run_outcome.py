@@ -9,10 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from lasgd.common.protocol import PROTOCOL_VERSION
-from lasgd.communication.network.authentication import DEAD_CONNECTION_S
-from lasgd.communication.network.key_value_service import RequestRejected
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S
 from lasgd.launcher.elastic.run_outcome import (
     CLOSED_TIMEOUT_S,
@@ -21,6 +18,9 @@ from lasgd.launcher.elastic.run_outcome import (
     ElasticReport,
     ElasticStatus,
 )
+from lasgd.network.messaging.authentication import DEAD_CONNECTION_S
+from lasgd.network.messaging.key_value_service import RequestRejected
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
 
 VERSION = b"%d" % PROTOCOL_VERSION
 

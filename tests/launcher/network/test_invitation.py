@@ -21,14 +21,14 @@ import pytest
 
 from lasgd.commands.app import app, main
 from lasgd.commands.run import RunOptions, delimit_command
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.network.connection import PROXIED_ADDRESS
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.network.store_client import StoreClient
+from lasgd.errors import ConfigurationError, PeerError
 from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import EXPIRY_S, TOUCH_INTERVAL_S, LighthouseOptions, Listener
+from lasgd.network.messaging.connection import PROXIED_ADDRESS
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.messaging.store_client import StoreClient
 from lasgd.system import files
 from lasgd.system.terminal import quote_command
 from ports import free_port
@@ -232,7 +232,7 @@ def test_a_port_on_which_nothing_answers_is_no_lighthouse():
 def test_the_version_of_the_running_lighthouse_counts_even_if_the_invitation_has_ours(
     capsys, monkeypatch
 ):
-    monkeypatch.setattr("lasgd.communication.rendezvous.membership_service.PROTOCOL_VERSION", 999)
+    monkeypatch.setattr("lasgd.elastic.lighthouse.membership_service.PROTOCOL_VERSION", 999)
     monkeypatch.setattr("lasgd.launcher.control.machine_registry.PROTOCOL_VERSION", 999)
     options_of_host = LighthouseOptions(bind="127.0.0.1", port=0)
     with Lighthouse(options_of_host, "") as lighthouse:

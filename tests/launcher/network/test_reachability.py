@@ -8,11 +8,11 @@ import socket
 
 import pytest
 
-from lasgd.communication.network.secret import Secret
 from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.network.reachability import UnreachableError, explain
+from lasgd.network.messaging.secret import Secret
 from lasgd.system import host
 from training_runs import wait_until
 from two_hosts import LIMIT_S, two_hosts

@@ -10,9 +10,9 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from lasgd.common.errors import escape_controls
-from lasgd.launcher.processes.escaping_console import EscapingConsole
+from lasgd.errors import escape_controls
 from lasgd.launcher.processes.rank_main import ERROR_FILE, read_error, record_error
+from lasgd.system.escaping_console import EscapingConsole
 
 CLEARS = "cat\x1b[2J\x9b2J\r\x07.jpg"
 SHOWN = r"cat\x1b[2J\x9b2J\r\x07.jpg"

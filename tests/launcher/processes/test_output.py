@@ -10,8 +10,8 @@ import sys
 import pytest
 from rich.console import Console
 
-from lasgd.common.errors import LasgdError
-from lasgd.launcher.processes.safe_output import FailSafeStream, fail_safe_output, print_line
+from lasgd.errors import LasgdError
+from lasgd.system.output import FailSafeStream, fail_safe_output, print_line
 
 
 def without_reader():
@@ -60,7 +60,7 @@ def test_other_attributes_come_from_the_wrapped_stream(capsys):
 def test_a_process_whose_reader_has_gone_ends_with_its_own_exit_code():
     """The interpreter flushes standard output when it ends, and makes it 120 if that fails."""
     program = (
-        "from lasgd.launcher.processes.safe_output import fail_safe_output\n"
+        "from lasgd.system.output import fail_safe_output\n"
         "with fail_safe_output() as output:\n"
         "    print('x' * 100_000)\n"
         "assert output.lost == 'Broken pipe'\n"

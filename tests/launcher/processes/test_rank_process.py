@@ -10,7 +10,7 @@ import sys
 import pytest
 from torch.distributed.elastic.multiprocessing.errors import ProcessFailure
 
-from lasgd.common.errors import DataError
+from lasgd.errors import DataError
 from lasgd.launcher.processes.rank_main import ERROR_FILE, read_error, record_error
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankCommand
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from archives import pack
-from lasgd.common.errors import DataError
+from lasgd.errors import DataError
 from lasgd.recipe.data.archive import unpack_cached
 from lasgd.system.files import cache_folder
 

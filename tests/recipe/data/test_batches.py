@@ -12,7 +12,7 @@ import pytest
 import torch
 from PIL import Image
 
-from lasgd.common.errors import DataError
+from lasgd.errors import DataError
 from lasgd.recipe.data import augment, dataset
 from lasgd.recipe.data.batches import Batch, TrainingImages, training_loader, validation_loader
 from lasgd.recipe.data.dataset import ImageSplits, open_data

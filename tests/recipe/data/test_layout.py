@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from lasgd.common.errors import DataError
+from lasgd.errors import DataError
 from lasgd.recipe.data import dataset
 from lasgd.recipe.data.dataset import open_data, open_validation
 

@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.status.rank_counters import RankCounters
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.data.batch_iterator import WARN_AFTER_BATCHES, BatchIterator
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork

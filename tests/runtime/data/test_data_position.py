@@ -21,7 +21,7 @@ from tqdm import tqdm
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, wait_all
-from lasgd.common.errors import ConfigurationError, DataError
+from lasgd.errors import ConfigurationError, DataError
 from lasgd.runtime.usage_checks import LocalScheduleCheck
 from scripted_network import ScriptedNetwork
 from training_runs import wait_until

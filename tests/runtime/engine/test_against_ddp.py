@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
-from lasgd.common.errors import LasgdError
 from lasgd.core.status.header import HEADER_COLUMNS
+from lasgd.errors import LasgdError
 from ports import free_port
 from replica_digests import wait_identical
 from warm_python import server

@@ -16,12 +16,12 @@ from torch import nn
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
-from lasgd.common.errors import ConfigurationError, DivergenceError, InternalError, PeerError
-from lasgd.communication.transport.gloo import GlooTransport
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.emulation.cluster.spec import Link
 from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
+from lasgd.errors import ConfigurationError, DivergenceError, InternalError, PeerError
+from lasgd.network.transport.gloo import GlooTransport
 from lasgd.runtime.engine.gradient_sync import GradientSyncedReplica
 from messengers import local_peers
 

@@ -13,11 +13,11 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.common.errors import PeerError
 from lasgd.core.agreement import end_plan
 from lasgd.core.collectives.compressed_all_reduce import CompressedRound
 from lasgd.core.collectives.controller import CommunicationController
-from lasgd.runtime.membership.broadcast import _wait_forwarded
+from lasgd.errors import PeerError
+from lasgd.network.rendezvous.broadcast import _wait_forwarded
 from scripted_network import ScriptedNetwork, ScriptedTransport
 from simulated_device import current_device
 from simulated_devices import also_on_devices
@@ -49,7 +49,7 @@ def dense(monkeypatch) -> list[int]:
         sizes.append(total_bytes)
         return _wait_forwarded(group, chain, tensors, total_bytes, *arguments)
 
-    monkeypatch.setattr("lasgd.runtime.membership.broadcast._wait_forwarded", forwarded)
+    monkeypatch.setattr("lasgd.network.rendezvous.broadcast._wait_forwarded", forwarded)
     return sizes
 
 

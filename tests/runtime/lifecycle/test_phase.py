@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 
-from lasgd.common.errors import InternalError, PeerError
 from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.errors import InternalError, PeerError
 from lasgd.runtime.lifecycle import phase
 from lasgd.runtime.lifecycle.phase import MOVES, LifecyclePhase, RunLifecycle
 

@@ -12,8 +12,8 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, raise_any, train_step, values, wait_all, write_state
-from lasgd.common.errors import PeerError
-from lasgd.runtime.membership.broadcast import MIN_CHUNK_BYTES, TransferProgress, wait_broadcast
+from lasgd.errors import PeerError
+from lasgd.network.rendezvous.broadcast import MIN_CHUNK_BYTES, TransferProgress, wait_broadcast
 from lasgd.storage.checkpoint.transfer import wait_newest
 from scripted_network import ScriptedNetwork, ScriptedTransport
 
@@ -214,7 +214,7 @@ def test_a_resumed_run_sends_neither_initial_weights_nor_frozen_weights_that_a_r
 def test_only_the_progress_of_a_long_transfer_is_logged(caplog, monkeypatch):
     for seconds in (0.01, 4.0):
         clock = SimpleNamespace(perf_counter=itertools.count(0.0, seconds).__next__)
-        monkeypatch.setattr("lasgd.runtime.membership.broadcast.time", clock)
+        monkeypatch.setattr("lasgd.network.rendezvous.broadcast.time", clock)
         progress = TransferProgress("rank 1 receives weights", 3 * 10**6)
         for _ in range(3):
             progress.advance(10**6)

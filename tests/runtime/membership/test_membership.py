@@ -12,7 +12,6 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.common.errors import PeerError
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import AllReduceMean, AllReduceResult
@@ -21,6 +20,7 @@ from lasgd.core.status.header import RankStatusField
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.subroutines import final_average
+from lasgd.errors import PeerError
 from lasgd.runtime.membership.manager import MembershipManager
 
 WAIT_S = 20.0

@@ -10,10 +10,10 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, batch, raise_any, wait_all
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
 from lasgd.storage.run_folder.records import read_run
 from scripted_network import ScriptedNetwork
 from training_runs import wait_until

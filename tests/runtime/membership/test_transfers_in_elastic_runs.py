@@ -18,17 +18,17 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, train_step, values
-from lasgd.common.errors import PeerError
-from lasgd.communication.network.messenger import Contact
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous import membership_service
-from lasgd.communication.rendezvous.lighthouse_client import LighthouseRendezvous
-from lasgd.communication.rendezvous.membership_service import MembershipService
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import FailedResponse
 from lasgd.core.status.health import Health
-from lasgd.runtime.membership import broadcast
+from lasgd.elastic.lighthouse import membership_service
+from lasgd.elastic.lighthouse.client import LighthouseRendezvous
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import PeerError
+from lasgd.network.messaging.messenger import Contact
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
+from lasgd.network.rendezvous import broadcast
 from lasgd.runtime.membership.frozen_weights import _wait_responsive
 from lasgd.runtime.membership.manager import MembershipManager
 from lasgd.storage.checkpoint import transfer

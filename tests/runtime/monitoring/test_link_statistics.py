@@ -10,8 +10,8 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, wait_all
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.network.messaging.store_server import StoreServer
 from messengers import SECRET, UNREACHABLE
 from training_runs import wait_until
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from helpers import LIMIT_S, alone, small_model, train_step
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.monitoring import metrics_logger as module
 from simulated_devices import on_devices
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
 from ports import free_port
 from warm_python import Python
 

@@ -23,9 +23,9 @@ from helpers import (
     train_step,
     wait_all,
 )
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.collectives.requests import AllReduceResult
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.optimizer.override import MAX_BYPASSED_STEPS
 from lasgd.runtime.optimizer.step_hooks import WARN_AFTER_STEPS
 from scripted_driver import vector

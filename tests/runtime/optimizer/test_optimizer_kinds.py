@@ -16,8 +16,8 @@ from torch import nn
 import lasgd
 import optimizer_tasks as tasks
 from helpers import raise_any, record_resets, small_model, train_step, values, wait_all
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.collectives.requests import AllReduceResult
+from lasgd.errors import ConfigurationError
 from scripted_network import ScriptedNetwork
 
 pytestmark = pytest.mark.usefixtures("equal_speeds")

@@ -7,8 +7,8 @@ import copy
 import pytest
 import torch
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.update_rule.hyperparameters import NOISE_EXPONENT, Conditions
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.optimizer.override import HyperparameterOverride
 
 CONDITIONS = Conditions(ranks=2 ** (1 / NOISE_EXPONENT), members=8)

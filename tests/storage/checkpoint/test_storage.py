@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 
 from helpers import write_state
-from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.storage.checkpoint.file_format import (
     decode_state,
     encode_state,

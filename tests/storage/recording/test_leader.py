@@ -12,11 +12,11 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, until_finished, wait_all
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_service import MembershipService
 from lasgd.core.agreement.members import MembershipChange
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer
 from lasgd.runtime.training_loop import Leadership
 from lasgd.storage.recording.rank_reports import member_events
 from lasgd.storage.recording.trackers import TrackerSink

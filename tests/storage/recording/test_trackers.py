@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from helpers import alone, small_model, train_step
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 
 
 def train(**options) -> None:

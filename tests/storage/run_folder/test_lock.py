@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.storage.run_folder.lock import lock_folder, prepare_run_folder
 from lasgd.system import files
 

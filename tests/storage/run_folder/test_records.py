@@ -12,7 +12,7 @@ import stat
 
 import pytest
 
-from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.storage.run_folder.records import (
     EvalResult,
     HealthEvent,

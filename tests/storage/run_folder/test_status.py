@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.storage.run_folder import progress
 from lasgd.storage.run_folder.lock import lock_folder
 from lasgd.storage.run_folder.progress import newest_run, read_status

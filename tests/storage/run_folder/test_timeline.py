@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.common.errors import MalformedMessageError
+from lasgd.errors import MalformedMessageError
 from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
 from run_states import read_chrome_trace
 

@@ -17,9 +17,6 @@ import torch
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.common.protocol import PROTOCOL_VERSION, decode, encode
-from lasgd.communication.network.key_value_service import RequestRejected
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
 from lasgd.ddp.call_order import Position, find_conflict
@@ -28,12 +25,15 @@ from lasgd.ddp.norms import NormRatios
 from lasgd.ddp.timing import IterationTimes
 from lasgd.ddp.unlike_data import GradientComparison
 from lasgd.launcher.ddp.attempts import AttemptRegistry, AttemptReport, Offer, Outcome, RunSettings
-from lasgd.runtime.membership.broadcast import (
+from lasgd.network.messaging.key_value_service import RequestRejected
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION, decode, encode
+from lasgd.network.rendezvous.broadcast import (
     MAX_RESIZED_ELEMENTS,
     digest,
     wait_broadcast,
     wait_resized,
 )
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.membership.initial_sync import compare_details
 from lasgd.storage.checkpoint import transfer
 from lasgd.storage.recording.rank_reports import RankReport, rank_record

@@ -27,32 +27,32 @@ from decoders.target import (
     messages_of,
     sequence,
 )
-from lasgd.common.protocol import PROTOCOL_VERSION
-from lasgd.communication.network.key_value_service import RequestRejected
-from lasgd.communication.network.message_stream import (
+from lasgd.elastic.lighthouse import client as lighthouse_client
+from lasgd.elastic.lighthouse.membership_messages import allocate_rank
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.launcher.elastic.run_outcome import ElasticRegistry, ElasticReport, ElasticStatus
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.network.messaging.key_value_service import RequestRejected
+from lasgd.network.messaging.message_stream import (
     MAX_ROUND_TRIP_S,
     Message,
     MessageStream,
     OutgoingMessage,
     Priority,
 )
-from lasgd.communication.network.messenger import Contact, Messenger
-from lasgd.communication.network.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.sockets import parse_address
-from lasgd.communication.network.store_client import SharedStore, StoreClient
-from lasgd.communication.network.store_server import (
+from lasgd.network.messaging.messenger import Contact, Messenger
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION
+from lasgd.network.messaging.relay import DATA, ENVELOPE, HELLO, NO_NAME, UNREACHABLE
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.sockets import parse_address
+from lasgd.network.messaging.store_client import SharedStore, StoreClient
+from lasgd.network.messaging.store_server import (
     OK,
     REJECTED,
     REQUEST_HEADER,
     RequestDispatcher,
     join_frames,
 )
-from lasgd.communication.rendezvous import lighthouse_client
-from lasgd.communication.rendezvous.membership_messages import allocate_rank
-from lasgd.communication.rendezvous.membership_service import MembershipService
-from lasgd.launcher.elastic.run_outcome import ElasticRegistry, ElasticReport, ElasticStatus
-from lasgd.launcher.network.invitation import Invitation
 from lasgd.runtime.membership.frozen_weights import decode_request
 
 SECRET = Secret("0123456789abcdef" * 4)

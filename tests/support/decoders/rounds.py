@@ -15,13 +15,6 @@ import torch
 
 from decoders.network import OWN, PEER, Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.common.errors import PeerError
-from lasgd.common.protocol import decode, encode, require
-from lasgd.communication.network.message_stream import Message
-from lasgd.communication.network.messenger import LinkStatus
-from lasgd.communication.transport import p2p
-from lasgd.communication.transport.peers import Peers
-from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.core.agreement.members import MemberSyncState, plan_transition
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
@@ -30,6 +23,13 @@ from lasgd.core.samples import schedule as sample_schedule
 from lasgd.core.samples.schedule import SamplerReport, SampleSchedule
 from lasgd.core.status.header import HEADER_COLUMNS, SAMPLER_COLUMN, RankStatusField, check_header
 from lasgd.core.status.weighting import ShardWeighting
+from lasgd.errors import PeerError
+from lasgd.network.messaging.message_stream import Message
+from lasgd.network.messaging.messenger import LinkStatus
+from lasgd.network.messaging.protocol import decode, encode, require
+from lasgd.network.transport import p2p
+from lasgd.network.transport.peers import Peers
+from lasgd.network.transport.zeromq import ZmqTransport
 from lasgd.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
 from lasgd.runtime.monitoring.stats import _rank_stats
 

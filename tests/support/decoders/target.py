@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from lasgd.common.errors import LasgdError, escape_controls
-from lasgd.common.protocol import encode
+from lasgd.errors import LasgdError, escape_controls
+from lasgd.network.messaging.protocol import encode
 
 FOUND = Path(__file__).parent / "found"
 """Inputs that have once made a target fail, in files whose names begin with that of the target."""

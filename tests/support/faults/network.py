@@ -17,13 +17,13 @@ from typing import Any
 
 from faults.scheduler import Process, Scheduler, WaitQueue
 from faults.virtual_modules import Event
-from lasgd.communication.network.authentication import DEAD_CONNECTION_S
-from lasgd.communication.network.key_value_service import KeyValueService, RequestRejected
-from lasgd.communication.network.message_stream import Message
-from lasgd.communication.network.messenger import KEEPALIVE_S, STALE_S, Contact, LinkStatus
-from lasgd.communication.network.relay import PROBE_AFTER_S
-from lasgd.communication.network.store_client import StoreClient, StoreRequestError
-from lasgd.communication.network.store_server import StoreService
+from lasgd.network.messaging.authentication import DEAD_CONNECTION_S
+from lasgd.network.messaging.key_value_service import KeyValueService, RequestRejected
+from lasgd.network.messaging.message_stream import Message
+from lasgd.network.messaging.messenger import KEEPALIVE_S, STALE_S, Contact, LinkStatus
+from lasgd.network.messaging.relay import PROBE_AFTER_S
+from lasgd.network.messaging.store_client import StoreClient, StoreRequestError
+from lasgd.network.messaging.store_server import StoreService
 
 TICK_S = 0.2
 """The interval of the lighthouse's periodic work."""

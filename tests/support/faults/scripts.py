@@ -14,7 +14,7 @@ from faults.schedule import Fault, Schedule
 from faults.scheduler import Process
 from faults.simulation import ADDRESS, VirtualCluster
 from faults.workload import Workload
-from lasgd.communication.rendezvous.membership_messages import allocate_rank
+from lasgd.elastic.lighthouse.membership_messages import allocate_rank
 
 
 @dataclass(frozen=True)

@@ -32,9 +32,9 @@ from faults.schedule import NETWORK_KINDS, Fault, Schedule
 from faults.scheduler import Process, Scheduler, Task
 from faults.virtual_modules import replaced_globals, virtual_modules
 from faults.workload import LIBRARY_CONSTANTS, MAX_PROCESSES, checkpoint_samples, train
-from lasgd.common.errors import LasgdError, PeerError
-from lasgd.communication.rendezvous.membership_messages import allocate_rank
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_messages import allocate_rank
+from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.errors import LasgdError, PeerError
 from lasgd.launcher.elastic.hosting import RECOVERY_S
 
 ADDRESS = "10.0.0.1:29600"

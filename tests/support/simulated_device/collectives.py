@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lasgd.communication.backend.work import Work, uncompiled
+from lasgd.network.backend.work import Work, uncompiled
 
 BACKEND = "simulated_nccl"
 

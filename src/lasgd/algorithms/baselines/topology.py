@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from lasgd.common.errors import unknown_name_error
+from lasgd.errors import unknown_name_error
 
 NAMES = ("ring", "complete", "exponential")
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.status.header import RankStatusField, has_health, has_mean, is_requested
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.errors import ConfigurationError
 
 
 @dataclass(frozen=True)

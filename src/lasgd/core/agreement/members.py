@@ -20,7 +20,6 @@ from typing import Any
 
 import numpy as np
 
-from lasgd.common.protocol import Count, Label, Rank
 from lasgd.core.status.header import (
     RankStatusField,
     flags_by_rank,
@@ -31,6 +30,7 @@ from lasgd.core.status.header import (
 )
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.network.messaging.protocol import Count, Label, Rank
 
 
 @dataclass(frozen=True)

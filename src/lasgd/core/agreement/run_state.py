@@ -38,7 +38,6 @@ from typing import Annotated, Any, Literal, TypedDict
 import numpy as np
 from msgspec import Meta
 
-from lasgd.common.protocol import Amount, Count, Rank, Seconds, require
 from lasgd.core.agreement.end_plan import EndPlan, EndReason, RunBudget
 from lasgd.core.agreement.members import RunMembership
 from lasgd.core.agreement.round_plan import RoundFormat, RoundPace
@@ -54,6 +53,7 @@ from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
 from lasgd.core.status.weighting import ShardWeighting, SpeedWeighting
 from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
+from lasgd.network.messaging.protocol import Amount, Count, Rank, Seconds, require
 
 # A sample count may be negative, like the SAMPLES column of the status header.
 _SampleCount = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]

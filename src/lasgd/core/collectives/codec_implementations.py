@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from lasgd.common import devices
+from lasgd.system import devices
 
 CPU_TILE_SIZE = 1 << 19
 GPU_TILE_SIZE = 1 << 25

@@ -5,7 +5,7 @@ A codec compresses a difference from the latest mean. To add a wire format:
  1. Write a class with the members of `Codec` in codec_implementations.py.
  2. Add a row to `WIRE_FORMATS`. The `wire` option, the command line, the simulator, the state that
     a joining rank receives and the tests of all codecs take their names from there.
- 3. Raise PROTOCOL_VERSION in common/protocol.py, because older ranks do not know the name, and run
+ 3. Raise PROTOCOL_VERSION in network/messaging/protocol.py, because older ranks do not know the name, and run
     `python tests/test_wire_format.py`.
 
 The new format is used when it is asked for by name, with error feedback, like "int8". Only "sparse"
@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Literal, Protocol
 
-from lasgd.common.errors import unknown_name_error
+from lasgd.errors import unknown_name_error
 
 if TYPE_CHECKING:
     from torch import Tensor

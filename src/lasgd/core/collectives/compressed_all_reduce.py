@@ -47,7 +47,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.common.errors import PeerError
 from lasgd.core.collectives.codec_implementations import (
     SparseCodec,
     ceil_div,
@@ -56,6 +55,7 @@ from lasgd.core.collectives.codec_implementations import (
 from lasgd.core.collectives.codecs import Codec
 from lasgd.core.collectives.requests import AllReduceInput, Momenta
 from lasgd.core.tensors.stream_fences import StreamFences
+from lasgd.errors import PeerError
 
 Scales = Sequence[tuple[int, int, float]]
 """The first offset, the end offset and the factor of each range that is rescaled."""

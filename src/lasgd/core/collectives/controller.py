@@ -30,7 +30,6 @@ from typing import Annotated, Any, TypedDict
 
 from msgspec import Meta
 
-from lasgd.common.protocol import Amount
 from lasgd.core.collectives.codecs import (
     MAX_INDEX_BITS,
     MIN_INDEX_BITS,
@@ -38,6 +37,7 @@ from lasgd.core.collectives.codecs import (
     WireFormat,
     find_codec,
 )
+from lasgd.network.messaging.protocol import Amount
 
 QUANTIZE_STEPS = 5.0
 """The local steps that averaging the model in fp32 must take before int8 is used. Below this, lower

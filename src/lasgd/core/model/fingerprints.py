@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.common import devices
 from lasgd.core.tensors.flat_layout import FlatLayout, MemoryWatch, TensorSlot
+from lasgd.system import devices
 
 RELATIVE_TOLERANCE = 1e-6
 """A change of less than this share of a tensor's largest entry in the fingerprint counts as a

@@ -25,8 +25,8 @@ from enum import Enum
 import torch
 from torch import Tensor
 
-from lasgd.common.errors import InternalError
 from lasgd.core.tensors.fragment_views import FragmentViews, add_to_buffers
+from lasgd.errors import InternalError
 
 
 class ResidualState(Enum):

@@ -22,12 +22,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.common import devices
 from lasgd.core.model.fragment_state import FragmentState, ResidualState
 from lasgd.core.tensors.flat_layout import FlatLayout, ModelFragment, Section
 from lasgd.core.tensors.fragment_views import DeviceStaging, FragmentViews, OffloadedViews
 from lasgd.core.tensors.stream_fences import StagingBuffer, StreamFences
 from lasgd.core.update_rule.latest_mean import LatestMean
+from lasgd.system import devices
 
 
 def estimate_bytes(layout: FlatLayout, fragments: int) -> int:

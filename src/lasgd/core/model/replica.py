@@ -51,7 +51,6 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from lasgd.common import devices
 from lasgd.core.collectives.requests import AllReduceInput, AllReduceResult, FailedResponse, Momenta
 from lasgd.core.model.external_writes import ExternalWrites
 from lasgd.core.model.final_average import FinalAverage
@@ -68,6 +67,7 @@ from lasgd.core.tensors.model_reader import ModelReader
 from lasgd.core.tensors.stream_fences import create_fences
 from lasgd.core.update_rule.latest_mean import LatestMean
 from lasgd.core.update_rule.scales import UpdateScales, scaled_ranges
+from lasgd.system import devices
 
 Outcome = AllReduceResult | FailedResponse
 

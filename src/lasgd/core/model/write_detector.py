@@ -15,9 +15,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.common import devices
 from lasgd.core.model.fingerprints import Fingerprinter
 from lasgd.core.tensors.flat_layout import FlatLayout, Section, TensorSlot
+from lasgd.system import devices
 
 
 class _Comparison(NamedTuple):

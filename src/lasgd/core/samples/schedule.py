@@ -26,9 +26,9 @@ from typing import Annotated, Any, NamedTuple, TypedDict
 
 from msgspec import Meta
 
-from lasgd.common.errors import DataError, PeerError
-from lasgd.common.protocol import MAX_SECONDS, Count, PositiveCount, Rank
 from lasgd.core.samples.ranges import Range, Ranges, count, split, subtract, union
+from lasgd.errors import DataError, PeerError
+from lasgd.network.messaging.protocol import MAX_SECONDS, Count, PositiveCount, Rank
 
 LOW_WATERMARK = 3
 """A rank gets more samples when it has no more than this multiple of its reservation left in an

@@ -19,10 +19,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.common.protocol import MAX_SECONDS, malformed
 from lasgd.core.samples.schedule import SamplerReport
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import SHARED_STATISTICS, RankCounters, RankRequestFlags
+from lasgd.network.messaging.protocol import MAX_SECONDS, malformed
 
 
 class RankStatusField(IntEnum):

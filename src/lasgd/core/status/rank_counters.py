@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import IntFlag
 from typing import NamedTuple
 
-from lasgd.common.protocol import MAX_SECONDS
+from lasgd.network.messaging.protocol import MAX_SECONDS
 
 RECENT_STEPS = 9
 """The step time is the median over this many recent local steps."""

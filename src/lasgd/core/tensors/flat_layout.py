@@ -27,10 +27,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from lasgd.common import devices
-from lasgd.common.devices import common_dtype_name
-from lasgd.common.errors import ConfigurationError
-from lasgd.core.tensors.dtensors import local_tensor
+from lasgd.errors import ConfigurationError
+from lasgd.system import devices
+from lasgd.system.devices import common_dtype_name
+from lasgd.system.torch_distributed import local_tensor
 
 MAX_FINITE = 1e30
 """Magnitudes above this count as infinite, because masks often hold `torch.finfo(dtype).min`

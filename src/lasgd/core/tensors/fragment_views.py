@@ -16,7 +16,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.common import devices
 from lasgd.core.tensors.flat_layout import (
     FlatLayout,
     MemoryWatch,
@@ -25,6 +24,7 @@ from lasgd.core.tensors.flat_layout import (
     TensorRowRange,
     TensorSlot,
 )
+from lasgd.system import devices
 
 MEAN_TOLERANCE = 1e-6
 """The rounding error of a float32 mean of equal values."""

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lasgd.common import devices
+from lasgd.system import devices
 
 
 class HostFallback(TorchFunctionMode):

@@ -14,9 +14,9 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from lasgd.common import devices
-from lasgd.common.errors import LasgdError
 from lasgd.core.tensors.stream_fences import StreamFences
+from lasgd.errors import LasgdError
+from lasgd.system import devices
 
 
 class ModelReader:

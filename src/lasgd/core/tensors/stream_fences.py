@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor
 
-from lasgd.common import devices
+from lasgd.system import devices
 
 
 class StreamFences:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from lasgd.common.errors import ConfigurationError, unknown_name_error
+from lasgd.errors import ConfigurationError, unknown_name_error
 
 if TYPE_CHECKING:  # the command line imports this module before it needs PyTorch
     from torch.optim import Optimizer

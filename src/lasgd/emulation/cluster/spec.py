@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from typing import TypeVar
 
-from lasgd.common.errors import ConfigurationError, unknown_name_error
 from lasgd.emulation.cluster.compute_models import StepTimes
 from lasgd.emulation.cluster.network_model import NetworkModel, mtu_bytes, payload_fraction
+from lasgd.errors import ConfigurationError, unknown_name_error
 
 # Values and options
 

@@ -9,9 +9,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.interrupts import signal_handler
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.errors import ConfigurationError
 from lasgd.lab.compare.plan import (
     ComparisonEntry,
     ComparisonPlan,
@@ -20,7 +18,6 @@ from lasgd.lab.compare.plan import (
     read_result,
 )
 from lasgd.launcher.processes.child import ChildProcess, wait_stopped
-from lasgd.launcher.processes.safe_output import print_line
 from lasgd.recipe.settings import option
 from lasgd.storage.run_folder.lock import is_locked, lock_folder
 from lasgd.storage.run_folder.records import (
@@ -30,7 +27,10 @@ from lasgd.storage.run_folder.records import (
     read_run,
     write_json_atomically,
 )
+from lasgd.system.interrupts import signal_handler
+from lasgd.system.output import print_line
 from lasgd.system.signals import STOP_SIGNALS
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 STOP_GRACE_S = 30.0
 """How long a run gets to exit when the comparison is interrupted."""

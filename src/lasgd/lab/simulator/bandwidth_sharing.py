@@ -17,8 +17,8 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from lasgd.common.errors import InternalError
 from lasgd.emulation.cluster.network_model import LinkId, NetworkModel
+from lasgd.errors import InternalError
 
 Link = TypeVar("Link", bound=Hashable)
 

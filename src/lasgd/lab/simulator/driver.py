@@ -30,8 +30,6 @@ from typing import Any
 import torch
 
 from lasgd.algorithms.registry import Algorithm, CoroutineFactory
-from lasgd.common.errors import InternalError, format_ranks
-from lasgd.communication.transport.cost import ring_bytes_sent
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives import requests
 from lasgd.core.collectives.requests import (
@@ -45,6 +43,7 @@ from lasgd.core.collectives.requests import (
 from lasgd.core.status.header import RankStatusField, header_row
 from lasgd.core.status.rank_counters import StepTimer
 from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.errors import InternalError, format_ranks
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
 from lasgd.lab.simulator.costs import (
     COMMUNICATOR_SHARE,
@@ -61,6 +60,7 @@ from lasgd.lab.simulator.rank_state import (
     TimelineCallback,
 )
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
+from lasgd.network.transport.cost import ring_bytes_sent
 
 STATUS_ROW_BYTES = 88
 """The simulated size of each rank's row in the status header. It is fixed, so that stored

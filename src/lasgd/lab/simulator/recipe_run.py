@@ -19,10 +19,9 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, DivergenceError
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.errors import ConfigurationError, DivergenceError
 from lasgd.lab.simulator.simulation import (
     ModelSize,
     SimulationConfig,
@@ -30,7 +29,6 @@ from lasgd.lab.simulator.simulation import (
     build_cluster,
     create_replica,
 )
-from lasgd.launcher.processes.safe_output import print_line
 from lasgd.recipe import training
 from lasgd.recipe.classifier import save_classifier
 from lasgd.recipe.data.batches import Batch, TrainingImages
@@ -45,7 +43,9 @@ from lasgd.storage.recording.rank_reports import RankReport, build_record, rank_
 from lasgd.storage.run_folder.model_file import save_model
 from lasgd.storage.run_folder.records import write_run
 from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
+from lasgd.system import devices
 from lasgd.system.host import available_memory_bytes, usable_cores
+from lasgd.system.output import print_line
 
 
 class ShardBatches:

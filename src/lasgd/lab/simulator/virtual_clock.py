@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 
 
 class ScheduledCall:

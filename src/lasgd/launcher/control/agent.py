@@ -9,10 +9,10 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Generic
 
-from lasgd.common.rank_state_file import STATE_FILE
-from lasgd.communication.network.secret import Secret
 from lasgd.launcher.control.heartbeat import Heartbeat, Report, Status
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankExit, StopRules
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.rendezvous.rank_state_file import STATE_FILE
 from lasgd.system.host import usable_cores
 
 

@@ -15,8 +15,9 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from lasgd.common.errors import LasgdError, escape_controls
-from lasgd.common.protocol import (
+from lasgd.errors import LasgdError, escape_controls
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.network.messaging.protocol import (
     MAX_TEXT_LENGTH,
     PROTOCOL_VERSION,
     Count,
@@ -26,10 +27,9 @@ from lasgd.common.protocol import (
     check_protocol,
     encode,
 )
-from lasgd.communication.network.store_client import StoreClient
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
-from lasgd.launcher.network.invitation import Invitation
+from lasgd.network.messaging.store_client import StoreClient
 from lasgd.system.host import host_name
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 MachineState = Literal["running", "finished", "left", "failed", "lost"]
 """Whether a machine's ranks are running, or else how they have ended. A running machine that stops

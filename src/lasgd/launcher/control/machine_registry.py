@@ -10,10 +10,10 @@ from typing import Generic
 
 import msgspec
 
-from lasgd.common.errors import MalformedMessageError
-from lasgd.common.protocol import PROTOCOL_VERSION, decode, decode_text, encode
-from lasgd.communication.network.key_value_service import ReplyCallback, RequestRejected
+from lasgd.errors import MalformedMessageError
 from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S, Report, RunStatus
+from lasgd.network.messaging.key_value_service import ReplyCallback, RequestRejected
+from lasgd.network.messaging.protocol import PROTOCOL_VERSION, decode, decode_text, encode
 
 MAX_MACHINES = 1024
 

@@ -15,7 +15,10 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from lasgd.common.protocol import (
+from lasgd.launcher.control.heartbeat import ExitCode, MachineReport, RunStatus
+from lasgd.launcher.control.machine_registry import MAX_MACHINES, Machine, MachineRegistry
+from lasgd.launcher.ddp.command_digests import find_differences
+from lasgd.network.messaging.protocol import (
     MAX_TEXT_LENGTH,
     PROTOCOL_VERSION,
     Address,
@@ -24,10 +27,7 @@ from lasgd.common.protocol import (
     RandomId,
     Seconds,
 )
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
-from lasgd.launcher.control.heartbeat import ExitCode, MachineReport, RunStatus
-from lasgd.launcher.control.machine_registry import MAX_MACHINES, Machine, MachineRegistry
-from lasgd.launcher.ddp.command_digests import find_differences
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 MAX_LOCAL_RANKS = 256
 REFUSED = 2

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from lasgd.common.errors import escape_controls
+from lasgd.errors import escape_controls
 from lasgd.system.terminal import portable_path
 
 SOURCE_SUFFIXES = (".json", ".py", ".sh", ".toml", ".yaml", ".yml")

@@ -8,12 +8,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
-from lasgd.common.errors import ConfigurationError, PeerError, format_count
-from lasgd.common.protocol import require
-from lasgd.communication.network.interfaces import listening_address
-from lasgd.communication.network.sockets import format_address, parse_address
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
-from lasgd.ddp.notices import report
+from lasgd.errors import ConfigurationError, PeerError, format_count
 from lasgd.launcher.control.heartbeat import DELIVERY_TIMEOUT_S, Heartbeat, first_report
 from lasgd.launcher.ddp.attempts import Assignment, AttemptReport, AttemptStatus, Offer, Outcome
 from lasgd.launcher.ddp.command_digests import digest_parts
@@ -24,7 +19,12 @@ from lasgd.launcher.network.reachability import UnreachableError
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.gpus import visible_gpus
 from lasgd.launcher.processes.program_command import ProgramCommand
+from lasgd.network.messaging.interfaces import listening_address
+from lasgd.network.messaging.protocol import require
+from lasgd.network.messaging.sockets import format_address, parse_address
+from lasgd.system.output import report
 from lasgd.system.tcp import reserve_port
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 ANNOUNCE_AFTER_S = 2.0
 RETRY_INTERVAL_S = 1.0

@@ -1,7 +1,7 @@
 """The hooks that `lasgd run` installs in each Python process of a DDP program.
 
 Besides the replacements of `-m lasgd.ddp`, they replace `init_process_group`, `get_backend` and the
-functions in communication/backend/functions.py. They also check at the first optimizer step that
+functions in network/backend/functions.py. They also check at the first optimizer step that
 the program is distributed, and record an uncaught exception for the launcher.
 """
 
@@ -18,11 +18,11 @@ from typing import Any, NoReturn
 
 from wrapt import register_post_import_hook
 
-from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.common.rank_state_file import announce_process
-from lasgd.communication.backend.rank_environment import Launch
 from lasgd.ddp import patching
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
+from lasgd.network.backend.rank_environment import Launch
+from lasgd.network.rendezvous.rank_state_file import announce_process
 
 INITIALIZED_FILE = "initialized"
 REFUSAL_FILE = "refusal"
@@ -70,7 +70,7 @@ class _ProgramHooks:
             _replace(dist.distributed_c10d, "init_process_group", replacement)
             _replace(dist, "get_backend", self._get_backend)
             if launch.relay:
-                from lasgd.communication.backend import functions
+                from lasgd.network.backend import functions
 
                 functions.install()
 
@@ -104,8 +104,8 @@ class _ProgramHooks:
             self._original(**arguments)
             return
 
-        from lasgd.communication.backend.functions import BACKEND
-        from lasgd.communication.backend.initialization import GroupFactory
+        from lasgd.network.backend.functions import BACKEND
+        from lasgd.network.backend.initialization import GroupFactory
 
         self._backend = arguments.get("backend")
         factory = GroupFactory(launch, self._backend, timeout)

@@ -10,15 +10,15 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from lasgd.common.errors import ConfigurationError, LasgdError
-from lasgd.common.interrupts import signal_handler
-from lasgd.common.protocol import check_protocol
-from lasgd.communication.network.interfaces import configured_interface
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.ddp.job import Job, JobRunner, exit_on_signal
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import default_address
-from lasgd.launcher.processes.safe_output import fail_safe_output, print_error
+from lasgd.network.messaging.interfaces import configured_interface
+from lasgd.network.messaging.protocol import check_protocol
 from lasgd.system.host import raise_open_file_limit
+from lasgd.system.interrupts import signal_handler
+from lasgd.system.output import fail_safe_output, print_error
 from lasgd.system.signals import STOP_SIGNALS
 
 EXPLAINED = 3

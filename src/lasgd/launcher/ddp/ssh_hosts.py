@@ -23,12 +23,7 @@ from typing import IO, Any
 
 import msgspec
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import encode
-from lasgd.common.user_input import trim
-from lasgd.communication.network.interfaces import LOOPBACK
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
-from lasgd.ddp.notices import report
+from lasgd.errors import ConfigurationError
 from lasgd.launcher.ddp import ssh_agent
 from lasgd.launcher.ddp.attempts import REFUSED, AttemptRegistry, Outcome
 from lasgd.launcher.ddp.job import Job
@@ -38,8 +33,13 @@ from lasgd.launcher.processes.child import describe_exit
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.supervisor import GRACE_S, RankCommand, start_rank
+from lasgd.network.messaging.interfaces import LOOPBACK
+from lasgd.network.messaging.protocol import encode
 from lasgd.system.host import host_name
+from lasgd.system.output import report
 from lasgd.system.terminal import read_input
+from lasgd.system.timeouts import POLL_INTERVAL_S
+from lasgd.system.user_input import trim
 
 SSH_OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=15", "-oRemoteCommand=none")
 SSH_FAILED = 255

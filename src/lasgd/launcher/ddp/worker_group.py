@@ -12,11 +12,6 @@ from typing import NamedTuple
 import msgspec
 import psutil
 
-from lasgd.common.rank_state_file import INTERRUPTED
-from lasgd.communication.backend.rank_environment import LAUNCH_VARIABLE, Launch
-from lasgd.communication.network import sockets
-from lasgd.communication.network.interfaces import LOOPBACK
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.ddp.patching import bootstrap_variables
 from lasgd.launcher.control.agent import Agent, thread_variables
 from lasgd.launcher.control.heartbeat import Heartbeat
@@ -37,7 +32,12 @@ from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.rank_main import read_error
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, StopRules
+from lasgd.network.backend.rank_environment import LAUNCH_VARIABLE, Launch
+from lasgd.network.messaging import sockets
+from lasgd.network.messaging.interfaces import LOOPBACK
+from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
 from lasgd.system.signals import STOP_SIGNALS, signal_name
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 STOP_RULES = StopRules(as_sigterm=set(STOP_SIGNALS) - {signal.SIGINT}, grace_s=30.0)
 """The ranks get as long to save a checkpoint as under torchrun."""

@@ -10,17 +10,17 @@ import signal
 import time
 from collections.abc import Iterator
 
-from lasgd.common.errors import format_count, format_ranks
-from lasgd.common.interrupts import InterruptCounter
-from lasgd.communication.network.secret import Secret, private_folder
-from lasgd.communication.network.store_server import StoreServer
-from lasgd.communication.rendezvous.membership_service import HEARTBEAT_TIMEOUT_S, MembershipService
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.elastic.lighthouse.membership_service import HEARTBEAT_TIMEOUT_S, MembershipService
+from lasgd.errors import format_count, format_ranks
 from lasgd.launcher.elastic.run_outcome import ElasticRegistry
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions, Listener
-from lasgd.launcher.processes.safe_output import print_line
+from lasgd.network.messaging.secret import Secret, private_folder
+from lasgd.network.messaging.store_server import StoreServer
 from lasgd.system import files
+from lasgd.system.interrupts import InterruptCounter
+from lasgd.system.output import print_line
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 ANNOUNCE_AFTER_S = 2.0
 """How long a launcher waits for the other machines before it prints that it is waiting. They

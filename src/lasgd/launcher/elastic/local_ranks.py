@@ -8,11 +8,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
-from lasgd.common.errors import LasgdError, PeerError
-from lasgd.common.rank_state_file import RUN_OVER_FILE
-from lasgd.communication.network.store_client import StoreClient
-from lasgd.communication.rendezvous.membership_messages import allocate_rank
-from lasgd.core.agreement.timeouts import LEADER_TIMEOUT_S, POLL_INTERVAL_S
+from lasgd.elastic.lighthouse.membership_messages import allocate_rank
+from lasgd.errors import LasgdError, PeerError
 from lasgd.launcher.control.agent import Agent, thread_variables
 from lasgd.launcher.control.heartbeat import Heartbeat, first_report
 from lasgd.launcher.elastic.hosting import Lighthouse, poll_until_signal
@@ -26,7 +23,6 @@ from lasgd.launcher.elastic.rank_outcomes import (
 )
 from lasgd.launcher.elastic.run_outcome import ElasticReport, ElasticStatus, leader_failure
 from lasgd.launcher.network.invitation import Invitation
-from lasgd.launcher.processes.safe_output import print_line
 from lasgd.launcher.processes.supervisor import (
     ROOT_CAUSE_TIMEOUT_S,
     RankCommand,
@@ -34,8 +30,12 @@ from lasgd.launcher.processes.supervisor import (
     StopRules,
     SupervisorResult,
 )
+from lasgd.network.messaging.store_client import StoreClient
+from lasgd.network.rendezvous.rank_state_file import RUN_OVER_FILE
+from lasgd.system.output import print_line
 from lasgd.system.signals import SIGKILL
 from lasgd.system.tcp import reserve_port
+from lasgd.system.timeouts import LEADER_TIMEOUT_S, POLL_INTERVAL_S
 
 DEFAULT_RESTARTS = 10
 """How many lost ranks an elastic run replaces on one machine, unless --max-restarts is given."""

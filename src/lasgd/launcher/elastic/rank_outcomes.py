@@ -9,10 +9,10 @@ import signal
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from lasgd.common.rank_state_file import INTERRUPTED
-from lasgd.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
+from lasgd.elastic.lighthouse.membership_messages import MODEL_LOST_MESSAGE
 from lasgd.launcher.control.heartbeat import MachineState
 from lasgd.launcher.processes.supervisor import RankExit
+from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
 from lasgd.system.signals import CRASH_SIGNALS
 
 TRANSIENT_ERRORS = {

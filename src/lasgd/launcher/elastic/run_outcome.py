@@ -18,11 +18,11 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from lasgd.common.protocol import MAX_TEXT_LENGTH, PROTOCOL_VERSION, Rank
-from lasgd.communication.rendezvous.membership_messages import MAX_RANKS, Ranks
-from lasgd.communication.rendezvous.membership_service import MembershipService
+from lasgd.elastic.lighthouse.membership_messages import MAX_RANKS, Ranks
+from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S, MachineReport, RunStatus
 from lasgd.launcher.control.machine_registry import Machine, MachineRegistry
+from lasgd.network.messaging.protocol import MAX_TEXT_LENGTH, PROTOCOL_VERSION, Rank
 from lasgd.system.host import MAX_HOST_NAME_LENGTH, host_name
 
 REPLY_AFTER_S = 3.0

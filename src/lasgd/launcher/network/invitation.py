@@ -18,14 +18,14 @@ import sys
 import time
 from typing import NamedTuple
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
-from lasgd.common.user_input import NOT_UTF8, read_text, read_variable, trim
-from lasgd.communication.network.connection import proxy_for, use_proxy_for
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.sockets import format_address, parse_address
+from lasgd.errors import ConfigurationError
 from lasgd.launcher.network.reachability import SYSTEMS, WSL_NAT, UnreachableError, explain
+from lasgd.network.messaging.connection import proxy_for, use_proxy_for
+from lasgd.network.messaging.protocol import ADDRESS, PROTOCOL_VERSION, check_protocol
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.sockets import format_address, parse_address
 from lasgd.system import files
+from lasgd.system.user_input import NOT_UTF8, read_text, read_variable, trim
 
 INVITATION = re.compile(r"lasgd-[A-Z2-7]{20,}")
 PROMPT = "-"
@@ -157,7 +157,7 @@ class Invitation(NamedTuple):
         import zmq
         from zmq.utils.monitor import recv_monitor_message
 
-        from lasgd.communication.network.authentication import configure_client
+        from lasgd.network.messaging.authentication import configure_client
 
         events = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED
         handshake_timeout_ms = int(2000 * timeout_s)  # two round trips

@@ -14,21 +14,21 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.network import sockets
-from lasgd.communication.network.interfaces import (
+from lasgd.errors import ConfigurationError
+from lasgd.launcher.network.invitation import Invitation
+from lasgd.launcher.network.reachability import WSL_NAT, WSL_NAT_REMEDY, own_system
+from lasgd.network.messaging import sockets
+from lasgd.network.messaging.interfaces import (
     configured_interface,
     interfaces,
     is_loopback,
     local_address,
 )
-from lasgd.communication.network.secret import Secret
-from lasgd.communication.network.store_server import StoreServer, StoreService
-from lasgd.launcher.network.invitation import Invitation
-from lasgd.launcher.network.reachability import WSL_NAT, WSL_NAT_REMEDY, own_system
-from lasgd.launcher.processes.safe_output import print_error, print_line
+from lasgd.network.messaging.secret import Secret
+from lasgd.network.messaging.store_server import StoreServer, StoreService
 from lasgd.system import files
 from lasgd.system.host import host_name
+from lasgd.system.output import print_error, print_line
 from lasgd.system.terminal import quote_command
 
 EXPIRY_S = 7 * 24 * 3600.0

@@ -10,9 +10,9 @@ import errno
 import ipaddress
 import socket
 
-from lasgd.common.errors import PeerError
-from lasgd.communication.network.interfaces import local_networks
-from lasgd.communication.network.sockets import parse_address
+from lasgd.errors import PeerError
+from lasgd.network.messaging.interfaces import local_networks
+from lasgd.network.messaging.sockets import parse_address
 from lasgd.system import host
 
 GUIDE = "docs/how-to/windows-and-mac.md"

@@ -14,11 +14,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from lasgd.common.errors import LasgdError
-from lasgd.common.interrupts import signal_handler
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.errors import LasgdError
+from lasgd.system.interrupts import signal_handler
 from lasgd.system.process_trees import ProcessGroup
 from lasgd.system.signals import SIGKILL, signal_name
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 
 class ChildProcess(ProcessGroup):

@@ -16,12 +16,12 @@ import subprocess
 import sys
 from pathlib import Path
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.rank_state_file import STATE_FILE, pid_file
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.errors import ConfigurationError
 from lasgd.launcher.processes.rank_main import SUPERVISOR_PID_VARIABLE, record_error
+from lasgd.network.rendezvous.rank_state_file import STATE_FILE, pid_file
 from lasgd.system import signals
 from lasgd.system.process_trees import die_with_parent
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 SHELL_SIGNAL_OFFSET = 128
 """A shell exits with this code plus the number of the signal that has killed its last command."""

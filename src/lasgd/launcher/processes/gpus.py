@@ -16,7 +16,7 @@ def visible_gpus() -> list[dict[str, str]]:
     """
     if _is_built_without_gpus():
         return []
-    from lasgd.common import devices
+    from lasgd.system import devices
 
     variable = devices.visible_devices_variable()
     if variable is None:

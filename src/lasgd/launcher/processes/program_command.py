@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.system.files import is_executable
 
 _RANK_MAIN = "lasgd.launcher.processes.rank_main"

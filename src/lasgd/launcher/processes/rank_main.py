@@ -22,8 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from lasgd.common.errors import escape_controls
-from lasgd.common.rank_state_file import withdraw_process
+from lasgd.errors import escape_controls
+from lasgd.network.rendezvous.rank_state_file import withdraw_process
 from lasgd.system.files import atomic_write
 from lasgd.system.process_trees import die_with_parent
 from lasgd.system.programs import program_frames, run_module, run_script

@@ -17,9 +17,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import lasgd.common.errors
-from lasgd.common.interrupts import InterruptCounter, signal_handler
-from lasgd.common.rank_state_file import INTERRUPTED, STATE_FILE, pid_file
+import lasgd.errors
 from lasgd.launcher.processes.child import (
     POLL_INTERVAL_S,
     ChildProcess,
@@ -32,7 +30,9 @@ from lasgd.launcher.processes.rank_main import (
     RankErrorReport,
     read_error,
 )
+from lasgd.network.rendezvous.rank_state_file import INTERRUPTED, STATE_FILE, pid_file
 from lasgd.system import files
+from lasgd.system.interrupts import InterruptCounter, signal_handler
 from lasgd.system.signals import SIGKILL, STOP_SIGNALS, block_sigint, return_code
 
 GRACE_S = 5.0
@@ -82,7 +82,7 @@ class RankExit:
     @property
     def is_lasgd_error(self) -> bool:
         """Whether lasgd raised the exception, whose message then needs no traceback."""
-        return self.error is not None and hasattr(lasgd.common.errors, self.error.kind)
+        return self.error is not None and hasattr(lasgd.errors, self.error.kind)
 
     @property
     def description(self) -> str:

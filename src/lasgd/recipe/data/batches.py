@@ -16,11 +16,11 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 
 import lasgd
-from lasgd.common import devices
 from lasgd.recipe.data import augment
 from lasgd.recipe.data.dataset import ImageSplits
 from lasgd.recipe.data.images import Images, format_names
 from lasgd.recipe.data.preprocessing import Preprocessing
+from lasgd.system import devices
 from lasgd.system.host import WORKER_START_METHOD
 from lasgd.system.process_trees import isolate_worker
 

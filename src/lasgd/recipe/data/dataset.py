@@ -14,7 +14,7 @@ from typing import Any, Literal
 import numpy as np
 
 from lasgd import DataError
-from lasgd.common.errors import format_count
+from lasgd.errors import format_count
 from lasgd.recipe.data import archive, augment
 from lasgd.recipe.data.augment import Augmentation
 from lasgd.recipe.data.images import (

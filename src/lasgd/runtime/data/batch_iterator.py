@@ -10,12 +10,12 @@ import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, TypedDict, TypeVar
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import Count
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.samples.ranges import count
 from lasgd.core.status.rank_counters import RankCounters
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.protocol import Count
 from lasgd.runtime.data.sampler import ElasticSampler, RepeatedLoader, find_sampler
 from lasgd.runtime.data.shared_samples import DataPosition, SharedData
 

@@ -21,9 +21,9 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lasgd.common.errors import ConfigurationError, DataError
-from lasgd.common.torch_distributed import has_default_group
 from lasgd.core.samples.ranges import Ranges, count, split
+from lasgd.errors import ConfigurationError, DataError
+from lasgd.system.torch_distributed import has_default_group
 
 
 class ElasticSampler(DistributedSampler):

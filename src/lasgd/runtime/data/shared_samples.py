@@ -16,12 +16,12 @@ from typing import Any, NamedTuple, TypedDict
 
 from torch.utils.data import DataLoader
 
-from lasgd.common.errors import ConfigurationError, DataError, format_count
-from lasgd.common.protocol import Count
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.samples.ranges import Ranges, count, covered_prefix, split, subtract, union
 from lasgd.core.samples.schedule import SamplerReport, SampleSchedule, check_datasets
 from lasgd.core.status.rank_counters import RankCounters
+from lasgd.errors import ConfigurationError, DataError, format_count
+from lasgd.network.messaging.protocol import Count
 from lasgd.runtime.data.sampler import ElasticSampler, batch_size_of, set_epoch
 
 RESERVED_ROUNDS = 2.0

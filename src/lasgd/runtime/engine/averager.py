@@ -18,10 +18,6 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.common import devices
-from lasgd.common.errors import PeerError
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.transport.base import Segment
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.codec_implementations import tile_size
 from lasgd.core.collectives.codecs import Codec
@@ -35,6 +31,10 @@ from lasgd.core.collectives.requests import (
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.header import RankStatusField, check_header
 from lasgd.core.tensors.stream_fences import StagingBuffer
+from lasgd.errors import PeerError
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.base import Segment
+from lasgd.system import devices
 
 MAX_SEGMENTS = 8
 PIPELINED_SEGMENT_BYTES = 2**17

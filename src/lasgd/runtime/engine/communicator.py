@@ -24,7 +24,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from lasgd.common.errors import DivergenceError, InternalError
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.collectives.requests import (
     AllReduceMean,
@@ -33,6 +32,7 @@ from lasgd.core.collectives.requests import (
     WaitLastStep,
     WaitNextRound,
 )
+from lasgd.errors import DivergenceError, InternalError
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import BlockingRounds, RoundExecutor
 from lasgd.runtime.lifecycle.component import BackgroundComponent

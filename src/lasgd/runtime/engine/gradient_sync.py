@@ -22,10 +22,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.communication.transport.base import DDPProcessGroup, Transport
-from lasgd.communication.transport.gloo_process_group import release_process_group
 from lasgd.core.collectives.requests import (
     AllReduceInput,
     AllReduceMean,
@@ -34,11 +30,15 @@ from lasgd.core.collectives.requests import (
 )
 from lasgd.core.model.replica import Replica
 from lasgd.core.tensors.flat_layout import Section, local_names, real_view
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.rendezvous.broadcast import wait_broadcast
+from lasgd.network.transport.base import DDPProcessGroup, Transport
+from lasgd.network.transport.gloo_process_group import release_process_group
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import BlockingRounds
 from lasgd.runtime.lifecycle.component import RequestHandlers, RuntimeComponent
-from lasgd.runtime.membership.broadcast import wait_broadcast
 from lasgd.runtime.optimizer.step_hooks import CopySafeHook
+from lasgd.system import devices
 
 _EMPTY = torch.empty(0)
 

@@ -9,9 +9,6 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from lasgd.common.errors import InternalError, PeerError
-from lasgd.communication.transport.base import P2PMessage, P2PTransport
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
 from lasgd.core.collectives.requests import (
     Answer,
     MessageChannel,
@@ -22,9 +19,12 @@ from lasgd.core.collectives.requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
+from lasgd.errors import InternalError, PeerError
+from lasgd.network.transport.base import P2PMessage, P2PTransport
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RequestHandlers
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 
 class P2PWorker(BackgroundComponent):

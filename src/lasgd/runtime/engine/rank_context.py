@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.config import AveragingConfig
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import IntervalCallback, StepTimer
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.data.shared_samples import SharedData
 from lasgd.runtime.lifecycle.phase import RunLifecycle
 from lasgd.runtime.monitoring.stats import RankStatusHistory

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 
 from torch import Tensor
 
-from lasgd.common.errors import InternalError, PeerError
 from lasgd.core.collectives.requests import (
     AllReduceInput,
     AllReduceMean,
@@ -27,6 +26,7 @@ from lasgd.core.collectives.requests import (
 from lasgd.core.status.header import NO_SAMPLER, full_row, own_header
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.errors import InternalError, PeerError
 from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RequestHandlers, RuntimeComponent

@@ -15,9 +15,9 @@ import threading
 from collections.abc import Callable
 from enum import Enum
 
-from lasgd.common import devices
-from lasgd.common.errors import ConfigurationError, InternalError, LasgdError, PeerError
 from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.errors import ConfigurationError, InternalError, LasgdError, PeerError
+from lasgd.system import devices
 
 
 class LifecyclePhase(Enum):

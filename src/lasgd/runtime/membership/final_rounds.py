@@ -20,13 +20,13 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from lasgd.common.errors import PeerError
-from lasgd.common.protocol import malformed, require
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.collectives.requests import AllReduceInput, AllReduceMean, AllReduceResult
 from lasgd.core.model.replica import Replica
 from lasgd.core.tensors.flat_layout import FlatLayout, ModelFragment
-from lasgd.runtime.membership.broadcast import digest, wait_broadcast, wait_resized
+from lasgd.errors import PeerError
+from lasgd.network.messaging.protocol import malformed, require
+from lasgd.network.rendezvous.broadcast import digest, wait_broadcast, wait_resized
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.membership.initial_sync import sent_to_joining_ranks
 
 RoundFunction = Callable[[AllReduceMean], AllReduceResult]

@@ -22,20 +22,20 @@ from typing import NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.common.errors import ConfigurationError, LasgdError, MalformedMessageError, PeerError
-from lasgd.common.protocol import RandomId, Rank, decode, encode, require
-from lasgd.communication.network.message_stream import Message
-from lasgd.communication.network.messenger import Contact, Messenger
-from lasgd.communication.rendezvous.eviction import MAX_EVICTION_S
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.transport.peers import POLL_INTERVAL_S, Peers
-from lasgd.communication.transport.zeromq import ZmqTransport
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.header import RankStatusField
 from lasgd.core.tensors.model_reader import ModelReader
+from lasgd.elastic.lighthouse.eviction import MAX_EVICTION_S
+from lasgd.errors import ConfigurationError, LasgdError, MalformedMessageError, PeerError
+from lasgd.network.messaging.message_stream import Message
+from lasgd.network.messaging.messenger import Contact, Messenger
+from lasgd.network.messaging.protocol import RandomId, Rank, decode, encode, require
+from lasgd.network.rendezvous.broadcast import wait_broadcast, wait_resized
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.peers import POLL_INTERVAL_S, Peers
+from lasgd.network.transport.zeromq import ZmqTransport
 from lasgd.runtime.lifecycle.component import BackgroundComponent, RuntimeComponent
 from lasgd.runtime.lifecycle.phase import RunLifecycle
-from lasgd.runtime.membership.broadcast import wait_broadcast, wait_resized
 from lasgd.runtime.monitoring.stats import RankStatusHistory
 from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
 

@@ -13,9 +13,6 @@ from typing import Annotated, Any, NamedTuple
 from msgspec import Meta
 from torch import Tensor, nn
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import Count, Label, PositiveCount, decode, decompress
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.tensors.flat_layout import (
     FlatLayout,
     Section,
@@ -24,7 +21,10 @@ from lasgd.core.tensors.flat_layout import (
     describe_tensor,
     memory_key,
 )
-from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.protocol import Count, Label, PositiveCount, decode, decompress
+from lasgd.network.rendezvous.broadcast import wait_broadcast
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.membership.frozen_weights import wait_frozen_weights
 
 # name, shape and dtype

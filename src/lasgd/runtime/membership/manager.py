@@ -32,10 +32,6 @@ from typing import NamedTuple
 
 import torch
 
-from lasgd.common.errors import MalformedMessageError, PeerError
-from lasgd.common.protocol import Count, decode, decode_all, encode, require
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.rendezvous.membership_messages import MODEL_LOST_MESSAGE
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.agreement.members import MembershipTransition, MemberSyncState, plan_transition
 from lasgd.core.agreement.round_plan import MAX_DEPARTURE_S
@@ -52,6 +48,10 @@ from lasgd.core.samples.ranges import Ranges, count, union
 from lasgd.core.status.header import flags_by_rank
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.elastic.lighthouse.membership_messages import MODEL_LOST_MESSAGE
+from lasgd.errors import MalformedMessageError, PeerError
+from lasgd.network.messaging.protocol import Count, decode, decode_all, encode, require
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.membership.final_rounds import FinalRounds, RoundFunction
 
 

@@ -16,11 +16,11 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from lasgd.common.devices import HostCopy
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.status.rank_counters import RankCounters
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.monitoring.stats import TrainingStats
+from lasgd.system.devices import HostCopy
 
 LOG_INTERVAL_S = 1.0
 """The seconds between two log entries."""

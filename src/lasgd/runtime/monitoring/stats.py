@@ -22,11 +22,11 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from lasgd.communication.network.messenger import LinkStatus
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.header import HEADER_COLUMNS, STATISTIC_COLUMNS, RankStatusField, full_row
 from lasgd.core.status.rank_counters import SHARED_STATISTICS
+from lasgd.network.messaging.messenger import LinkStatus
 from lasgd.runtime.monitoring.watchdogs import StallDetector
 
 WINDOW_S = 10.0

@@ -10,14 +10,14 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from lasgd.common.errors import ConfigurationError, PeerError
-from lasgd.common.protocol import Rank, decode_all, encode
-from lasgd.common.user_input import read_variable
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.transport.gloo import GlooTransport
-from lasgd.communication.transport.peers import Peers
 from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.errors import ConfigurationError, PeerError
+from lasgd.network.messaging.protocol import Rank, decode_all, encode
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.transport.gloo import GlooTransport
+from lasgd.network.transport.peers import Peers
 from lasgd.runtime.nodes.weight_copies import NodeWeights
+from lasgd.system.user_input import read_variable
 
 Nodes = tuple[tuple[int, ...], ...]
 """The ranks of every node in torch's default process group, which in an elastic run spans only one

@@ -11,11 +11,11 @@ from typing import Any
 from torch import Tensor, nn
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.config import AveragingConfig
 from lasgd.core.status.rank_counters import RankRequestFlags
 from lasgd.core.tensors.flat_layout import ModelFragment
 from lasgd.core.update_rule.hyperparameters import Conditions
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.data.shared_samples import BatchSplit
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RuntimeComponent

@@ -15,18 +15,18 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.common.devices import CPU
-from lasgd.common.errors import ConfigurationError
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.communication.rendezvous.torchrun import is_single_host, single_rank, wait_peers
-from lasgd.communication.transport.gloo import GlooTransport
-from lasgd.communication.transport.peers import Peers
 from lasgd.config import AveragingConfig
+from lasgd.errors import ConfigurationError
+from lasgd.network.rendezvous.group import RankGroup
+from lasgd.network.rendezvous.torchrun import is_single_host, single_rank, wait_peers
+from lasgd.network.transport.gloo import GlooTransport
+from lasgd.network.transport.peers import Peers
 from lasgd.runtime.data.shared_samples import BatchSplit
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.nodes.local_group import MultiGpuNode
 from lasgd.runtime.nodes.role import LoopSync, Role
 from lasgd.runtime.nodes.step_sync import NodeSync
+from lasgd.system.devices import CPU
 
 
 class NodeRank(Role):

@@ -21,8 +21,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.common.devices import HostCopy
 from lasgd.runtime.optimizer.step_hooks import find_instances, optimizer_parameters
+from lasgd.system.devices import HostCopy
 
 INTERVAL_STEPS = 4
 """The steps from one measurement to the next."""

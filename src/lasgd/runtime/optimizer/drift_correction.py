@@ -29,7 +29,6 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.common import devices
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankRequestFlags
 from lasgd.core.status.weighting import ShardWeighting
@@ -39,6 +38,7 @@ from lasgd.core.update_rule.families import RMSPROP, Family, family_of
 from lasgd.core.update_rule.hyperparameters import first_momentum
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.optimizer.step_hooks import wrap_closure
+from lasgd.system import devices
 
 GAIN = 0.25
 DECAY = 0.99

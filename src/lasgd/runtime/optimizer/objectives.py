@@ -26,7 +26,7 @@ from torch.autograd.function import BackwardCFunction
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
-from lasgd.common.devices import HostCopy
+from lasgd.system.devices import HostCopy
 
 WATCHED_PARAMETERS = 8
 """This many parameters of each optimizer show which backward passes reach it."""

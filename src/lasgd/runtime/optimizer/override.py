@@ -13,10 +13,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.tensors.flat_layout import memory_key
 from lasgd.core.update_rule import families
 from lasgd.core.update_rule.hyperparameters import Conditions, Hyperparameters, derive_update
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.optimizer.clipping import ClippingMonitor
 from lasgd.runtime.optimizer.objectives import ObjectiveMonitor

@@ -9,8 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.core.tensors.dtensors import local_tensor
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.lifecycle.phase import RunLifecycle
 from lasgd.runtime.optimizer.step_hooks import (
@@ -18,6 +17,7 @@ from lasgd.runtime.optimizer.step_hooks import (
     optimizer_parameters,
     register_step_hooks,
 )
+from lasgd.system.torch_distributed import local_tensor
 
 OFFSET_STEPS = 32
 """The size of the offset that the probe adds, relative to the largest element of the previous

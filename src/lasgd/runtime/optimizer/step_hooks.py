@@ -14,8 +14,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.common.devices import HostCopy
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
+from lasgd.system.devices import HostCopy
 
 WARN_AFTER_STEPS = 1000
 """This many optimizer steps on one batch suggest that the loop no longer marks its iterations."""

@@ -21,8 +21,8 @@ import safetensors
 import torch
 from torch import Tensor
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import Count, Seconds, decode_text
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.protocol import Count, Seconds, decode_text
 from lasgd.runtime.data.batch_iterator import LoopPosition
 from lasgd.storage.run_folder.model_file import save_tensors
 from lasgd.storage.run_folder.versions import NewerFormatError, find_checkpoints

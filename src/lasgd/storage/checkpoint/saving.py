@@ -13,13 +13,13 @@ from pathlib import Path
 
 from torch import Tensor
 
-from lasgd.common.devices import HostCopies
-from lasgd.common.errors import ConfigurationError
 from lasgd.core.agreement.end_plan import EndReason
+from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.training_loop import RankRuntime
 from lasgd.storage.checkpoint.file_format import Contents, write_checkpoint
 from lasgd.storage.checkpoint.script_state import ScriptState
+from lasgd.system.devices import HostCopies
 
 FIRST_CHECKPOINT_S = 15.0
 """The seconds until the first time-based checkpoint. The interval then doubles up to

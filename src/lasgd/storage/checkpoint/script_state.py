@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from lasgd.common.errors import ConfigurationError, escape_controls
+from lasgd.errors import ConfigurationError, escape_controls
 from lasgd.runtime.run_plan import RunPlan
 from lasgd.storage.checkpoint.file_format import AddTensor, Checkpoint, Contents, encode_state
 

@@ -10,10 +10,10 @@ import torch
 from msgspec import Meta
 from torch import Tensor
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.common.protocol import Count
-from lasgd.communication.rendezvous.group import RankGroup
-from lasgd.runtime.membership.broadcast import wait_broadcast
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.protocol import Count
+from lasgd.network.rendezvous.broadcast import wait_broadcast
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.storage.checkpoint.file_format import Checkpoint, read_checkpoint, read_newest
 from lasgd.system.files import atomic_write
 from lasgd.system.host import available_memory_bytes

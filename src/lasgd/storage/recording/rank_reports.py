@@ -11,9 +11,9 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from lasgd.common.protocol import decode, malformed, require
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.status.rank_counters import RankCounters
+from lasgd.network.messaging.protocol import decode, malformed, require
 from lasgd.storage.run_folder.records import (
     HealthEvent,
     MemberEvent,

@@ -15,9 +15,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from lasgd.common.errors import ConfigurationError, LasgdError, escape_controls
-from lasgd.communication.rendezvous.group import RankGroup
 from lasgd.core.agreement.end_plan import EndReason
+from lasgd.errors import ConfigurationError, LasgdError, escape_controls
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
 from lasgd.runtime.training_loop import RankRuntime

@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
-from lasgd.common.errors import ConfigurationError, LasgdError, format_error, unknown_name_error
-from lasgd.common.extras import require
+from lasgd.errors import ConfigurationError, LasgdError, format_error, unknown_name_error
 from lasgd.runtime.monitoring.metrics_logger import LogEntry
+from lasgd.system.extras import require
 
 
 @runtime_checkable

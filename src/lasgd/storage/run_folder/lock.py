@@ -8,8 +8,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from lasgd.common.errors import ConfigurationError
-from lasgd.core.agreement.timeouts import POLL_INTERVAL_S
+from lasgd.errors import ConfigurationError
 from lasgd.storage.run_folder.records import (
     PROGRESS_FILE,
     check_format,
@@ -17,6 +16,7 @@ from lasgd.storage.run_folder.records import (
     is_finished,
 )
 from lasgd.system import files
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 
 @contextlib.contextmanager

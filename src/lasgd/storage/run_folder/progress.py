@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.storage.run_folder.lock import is_locked
 from lasgd.storage.run_folder.records import (
     PROGRESS_FILE,

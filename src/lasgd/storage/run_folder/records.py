@@ -36,7 +36,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
-from lasgd.common.errors import ConfigurationError, LasgdError
+from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.storage.run_folder.versions import (
     NewerFormatError,
     find_checkpoints,

@@ -6,7 +6,7 @@ import itertools
 import os
 from pathlib import Path
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 from lasgd.storage.run_folder.lock import lock_folder
 from lasgd.storage.run_folder.progress import read_state
 from lasgd.storage.run_folder.records import (

@@ -14,7 +14,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from lasgd.common.protocol import Label, Rank, decode, decompress, encode
+from lasgd.network.messaging.protocol import Label, Rank, decode, decompress, encode
 from lasgd.system.files import atomic_write
 
 COMMUNICATE_KINDS = frozenset({"snapshot", "round", "correction", "exchange"})

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from lasgd.common.errors import ConfigurationError
+from lasgd.errors import ConfigurationError
 
 FORMAT_VERSION = 2
 VERSION_KEY = "format_version"

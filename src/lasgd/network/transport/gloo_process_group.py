@@ -1,0 +1,368 @@
+"""Wraps a Gloo process group with authentication, interruptible waits and a prompt shutdown.
+
+`GlooProcessGroup` opens its port with `listen`, and exchanges the ranks' addresses through a
+`TorchStore`. `GlooDDPProcessGroup` exposes a `GlooProcessGroup` to DistributedDataParallel.
+"""
+
+from __future__ import annotations
+
+import atexit
+import hmac
+import logging
+import math
+import os
+import re
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from lasgd.errors import PeerError
+from lasgd.network.rendezvous.rank_state_file import is_run_over
+from lasgd.network.transport.cost import ring_bytes_sent
+from lasgd.network.transport.peers import POLL_INTERVAL_S, Peers
+from lasgd.system import tcp
+
+_creation_lock = threading.Lock()
+
+
+def listen(address: str, retries: int = 3) -> tuple[Any, Callable[[], None]]:
+    """Creates a Gloo device on `address`.
+
+    Returns the device and a function that blocks new connections to its port (Linux only), or logs
+    a warning if that fails. Call the function once all ranks have connected.
+
+    Gloo accepts and keeps unauthenticated connections for as long as its process group exists. A
+    few hundred of them exhaust the file descriptors, and Gloo then aborts the process.
+    """
+    # Gloo does not expose its sockets, so they are identified as the listeners that appear during
+    # this block.
+    with _creation_lock:
+        existing = tcp.find_listeners()
+        device = dist.ProcessGroupGloo.create_device(hostname=address)
+        opened = tcp.find_listeners().items() - existing.items()
+    # Another thread has opened a port at the same time, and that port must not be blocked.
+    if len(opened) > 1 and retries:
+        return listen(address, retries - 1)
+
+    def block_ports() -> None:
+        try:
+            if len(opened) != 1 and tcp.CAN_BLOCK:
+                raise OSError(f"found {len(opened)} new listening sockets, expected one")
+            for descriptor, _ in opened:
+                with tcp.borrow(descriptor) as listener:
+                    tcp.block_connections(listener)
+        except OSError as error:
+            logging.getLogger("lasgd").warning(
+                f"Gloo's ports stay open to any client ({error}); use a firewall"
+            )
+
+    return device, block_ports
+
+
+T = TypeVar("T")
+
+CLOSE_TIMEOUT_S = 1.0
+"""The maximum time to wait for the connections to close."""
+
+EXIT_TIMEOUT_S = 10.0
+"""The maximum time to wait at process exit for a pending collective of a closed group."""
+
+OBEYS_TIMEOUTS = torch.__version__ >= "2.10"
+"""Whether Gloo is known to apply the timeout of a collective, which it counts from the latest
+progress. In PyTorch 2.6, Gloo uses the timeout with which the group has connected."""
+
+
+class GlooProcessGroup:
+    """A ProcessGroupGloo that raises PeerError, and can be closed while a collective is pending."""
+
+    def __init__(self, peers: Peers, name: str, address: str, timeout_s: float):
+        """Listens on `address`, and connects to all `peers`. Collective. Raises PeerError."""
+        # A build without torch.distributed cannot import this module.
+        from lasgd.network.transport.torch_store import TorchStore
+
+        self.peers = peers
+        self.store = TorchStore(peers, name)
+        self.gloo: dist.ProcessGroupGloo | None = None
+        """The underlying process group, or None after it has been closed."""
+        self._has_left = False
+        keys = peers.wait_exchange(f"{name} keys", os.urandom(16), timeout_s)
+        options = dist.ProcessGroupGloo._Options()  # pyright: ignore[reportAttributeAccessIssue]  the stubs lack it
+        options._timeout = timedelta(seconds=timeout_s)
+        options._threads = 2  # one for the header and one for the vector
+        try:
+            device, block_port = listen(address)
+            options._devices = [device]
+            self.gloo = dist.ProcessGroupGloo(self.store, peers.rank, peers.world_size, options)
+            block_port()
+            self._authenticate(keys, timeout_s)
+        except (RuntimeError, PeerError) as error:
+            self.leave()
+            problem = f"no Gloo connection to the other ranks: {first_line(error)}."
+            raise PeerError(
+                f"{problem} {peers.wait_diagnosis(problem)} Ranks on several hosts must reach each "
+                "other on all ports. GLOO_SOCKET_IFNAME names the interface to use, and "
+                "LASGD_TRANSPORT=zeromq needs only one port"
+            ) from error
+        # No rank may send weights before all have checked their connections.
+        peers.wait_exchange(f"{name} authenticated", b"", timeout_s)
+
+    def _authenticate(self, keys: list[bytes], timeout_s: float) -> None:
+        """Raises RuntimeError unless every connection leads to a rank of this run. Collective.
+
+        Gloo does not authenticate, so any client that reaches its port first can take a rank's
+        place. `keys` contains one random key per rank, which only the ranks know.
+        """
+        rank = self.peers.rank
+        sent = torch.tensor([[*_proof(key, rank)] for key in keys], dtype=torch.uint8)
+        proofs = [[*_proof(keys[rank], other)] for other in range(len(keys))]
+        received = torch.zeros_like(sent)
+        options = with_timeout(dist.AllToAllOptions(), timeout_s)
+        gloo: Any = self.gloo
+        self.wait_done(gloo.alltoall_base(received.view(-1), sent.view(-1), [], [], options))
+        if received.tolist() != proofs:
+            raise RuntimeError("a client without this run's secret has connected instead of a rank")
+
+    def start(self, collective: Callable[[Any], T], operation: str, timeout_s: float) -> T:
+        """Starts a collective by calling `collective(gloo)`, which must not keep `gloo` alive.
+
+        If Gloo raises an error, closes the connections and raises PeerError.
+        """
+        if self.gloo is None:
+            raise PeerError(f"{operation}: this rank has left the group")
+        begin_s = time.perf_counter()
+        try:
+            return collective(self.gloo)
+        except RuntimeError as error:
+            raise self.failure(
+                error, operation, time.perf_counter() - begin_s, timeout_s
+            ) from error
+
+    def wait_all(
+        self, works: list[dist.Work], operation: str, begin_s: float, timeout_s: float
+    ) -> list[float]:
+        """Waits for the collectives and returns the `time.perf_counter()` at which each completed.
+
+        Raises PeerError.
+        """
+        deadline_s = math.inf if OBEYS_TIMEOUTS else begin_s + timeout_s
+        done_s = []
+        try:
+            for work in works:
+                self.wait_done(work, deadline_s)
+                done_s.append(time.perf_counter())
+        except RuntimeError as error:
+            raise self.failure(
+                error, operation, time.perf_counter() - begin_s, timeout_s
+            ) from error
+        return done_s
+
+    def failure(
+        self, error: Exception, operation: str, elapsed_s: float, timeout_s: float
+    ) -> PeerError:
+        """Closes the connections, which are out of sync after an error, and returns a PeerError."""
+        if self._has_left:  # the training thread caused the error by closing the group
+            return PeerError(f"{operation}: this rank has left the group")
+        self._abort()
+        problem = f"{operation} not finished after {elapsed_s:.1f} s ({first_line(error)})."
+        return PeerError(
+            f"{problem} {self.peers.wait_diagnosis(problem)} Raise timeout_s (now {timeout_s:g}) "
+            "if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
+        )
+
+    def wait_done(self, work: dist.Work, deadline_s: float = math.inf) -> None:
+        """Waits for one collective.
+
+        Raises RuntimeError if it times out or another rank reports a failure.
+        """
+        # Gloo does not interrupt a collective when a third rank fails, so wait in short intervals
+        # and look for failure notices in between.
+        while True:
+            try:
+                work.wait(timedelta(seconds=POLL_INTERVAL_S))
+                return
+            except RuntimeError:
+                if work.is_completed():
+                    work.wait()  # raises its error, unless it has just succeeded
+                    return
+                # Gloo may miss that a peer has exited while this rank was suspended. After the end
+                # of the run, no lighthouse is left to report that.
+                if self._has_left or self.peers.has_failure() or is_run_over():
+                    raise RuntimeError("another rank has failed") from None
+                if time.perf_counter() > deadline_s:
+                    raise
+
+    def leave(self) -> None:
+        """Closes the connections. Idempotent."""
+        self._has_left = True
+        self._abort()
+
+    def _abort(self) -> None:
+        gloo = self.gloo
+        self.gloo = None
+        if gloo is None:
+            return
+        # Closing the connections unblocks the ranks that wait for this one. If the training thread
+        # leaves while the communicator is in a collective, torch waits for the collective to end,
+        # in `abort` or in the destructor. So another thread must hold the last reference.
+        references = [gloo]
+        del gloo
+        release_process_group(references, abort=True)
+
+
+def _proof(key: bytes, sender: int) -> bytes:
+    """Returns the token with which rank `sender` authenticates itself to the owner of `key`."""
+    return hmac.digest(key, b"%d" % sender, "sha256")
+
+
+def release_process_group(references: list[Any], abort: bool = False) -> None:
+    """Destroys a process group on a helper thread, and waits at most a second for the thread.
+
+    `references` contains all references to the group, with the ProcessGroupGloo first so that it is
+    released last. Its destructor joins Gloo's threads, which need the GIL. Torch releases the GIL
+    only if the ProcessGroupGloo is the last reference; if DDP's Reducer were, the threads would
+    deadlock.
+
+    The helper thread is joined at exit, because a thread that returns to a finalized interpreter
+    can cause SIGABRT.
+    """
+
+    def release() -> None:
+        if abort:
+            references[0].abort()
+        while references:
+            references.pop()
+
+    thread = threading.Thread(target=release, name="lasgd-release-group", daemon=True)
+    thread.start()
+    thread.join(CLOSE_TIMEOUT_S)
+    if thread.is_alive():
+        atexit.register(thread.join, EXIT_TIMEOUT_S)
+
+
+def with_timeout(options: Any, timeout_s: float) -> Any:
+    """Sets the timeout in the options of a collective and returns them."""
+    options.timeout = timedelta(seconds=timeout_s)
+    return options
+
+
+def megabytes(tensor: Tensor) -> str:
+    """Formats the size of a tensor for an error message."""
+    return f"{tensor.nbytes / 1e6:.3g} MB"
+
+
+def first_line(error: Exception) -> str:
+    """Returns the first line of a Gloo error, without source locations, addresses and advice."""
+    text = str(error).strip().partition("\n")[0].split(" This is typically")[0]
+    # Source locations and addresses are in square brackets, the latter followed by a port.
+    text = re.sub(r"\[[^\]]*\](:\d+)?:?\s*", "", text)
+    return text.strip(" .")[:160] or type(error).__name__
+
+
+@dataclass(frozen=True)
+class PendingAllReduce:
+    """The handle of an asynchronous gradient all-reduce."""
+
+    work: dist.Work
+    tensor: Tensor
+    begin_s: float
+    timeout_s: float
+    is_payload: bool
+
+
+class GlooDDPProcessGroup:
+    """Exposes a Gloo process group to DDP, and converts its errors to PeerError."""
+
+    def __init__(self, connections: GlooProcessGroup, timeout_s: float):
+        rank = connections.peers.rank
+        world_size = connections.peers.world_size
+        self.bytes_sent = 0
+        """The gradient bytes that this rank has sent. The thread that waits for the all-reduces
+        updates this counter."""
+        self._connections = connections
+        self._world_size = world_size
+        self._timeout_s = timeout_s
+        self._context = f"rank {rank} of {world_size}"
+        self._backend = connections.gloo
+        self._group: dist.ProcessGroup | None = dist.ProcessGroup(
+            connections.store, rank, world_size
+        )
+        kind = dist.ProcessGroup.BackendType.GLOO
+        devices = ["cpu"]
+        if torch.cuda.is_available():
+            devices.append("cuda")
+        for device in devices:
+            self._group._register_backend(torch.device(device), kind, self._backend)
+        self._group._set_default_backend(kind)
+
+    @property
+    def process_group(self) -> dist.ProcessGroup:
+        """The process group for DistributedDataParallel. Raises PeerError after `leave`."""
+        if self._group is None:
+            raise PeerError(f"{self._context}: this rank has left the group")
+        return self._group
+
+    @property
+    def backend(self) -> dist.ProcessGroupGloo:
+        """The Gloo backend of `process_group`. Raises PeerError after `leave`."""
+        if self._backend is None:
+            raise PeerError(f"{self._context}: this rank has left the group")
+        return self._backend
+
+    def set_timeout(self, timeout_s: float) -> None:
+        """Sets the timeout of later collectives on `process_group`."""
+        self._timeout_s = timeout_s
+        gloo = self._connections.gloo
+        if gloo is not None:
+            # Older releases of PyTorch have only the private name.
+            set_timeout = getattr(gloo, "set_timeout", None) or gloo._set_default_timeout
+            set_timeout(timedelta(seconds=timeout_s))
+
+    def start_all_reduce(
+        self, tensor: Tensor, timeout_s: float, is_payload: bool = True
+    ) -> PendingAllReduce:
+        """Starts summing the tensor over all ranks, in place, and returns a handle."""
+        options = with_timeout(dist.AllreduceOptions(), timeout_s)
+        begin_s = time.perf_counter()
+        work = self._connections.start(
+            lambda gloo: gloo.allreduce([tensor], options),
+            f"all-reduce of {megabytes(tensor)}",
+            timeout_s,
+        )
+        return PendingAllReduce(work, tensor, begin_s, timeout_s, is_payload)
+
+    def wait_all_reduce(self, handle: PendingAllReduce) -> None:
+        """Waits for an all-reduce that `start_all_reduce` has started. Raises PeerError."""
+        operation = f"all-reduce of {megabytes(handle.tensor)} of gradients"
+        self._connections.wait_all([handle.work], operation, handle.begin_s, handle.timeout_s)
+        if handle.is_payload:
+            self.bytes_sent += ring_bytes_sent(handle.tensor.nbytes, self._world_size)
+
+    def wait_emulated_broadcast(self, n_bytes: int) -> None:
+        """Does nothing, because this group does not emulate a slow link."""
+
+    def failure(self, error: Exception, operation: str, elapsed_s: float) -> PeerError:
+        """Closes the group after `process_group` has raised `error`, and returns a PeerError."""
+        return self._connections.failure(error, operation, elapsed_s, self._timeout_s)
+
+    def check_peers(self) -> None:
+        """Closes the group and raises PeerError if another rank has reported a failure."""
+        peers = self._connections.peers
+        if peers.has_failure():
+            self.leave()
+            problem = "another rank has failed."
+            raise PeerError(f"{problem} {peers.wait_diagnosis(problem)}")
+
+    def leave(self) -> None:
+        """Closes the group. The connections stay open until DDP has released its reference too."""
+        references = [self._backend, self._group]
+        self._backend = self._group = None
+        if references[0] is not None:
+            release_process_group(references)
+        self._connections.leave()
