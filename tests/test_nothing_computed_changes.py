@@ -23,8 +23,8 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
+from lasgd.lab.recipe.settings import SimulationSettings
 from lasgd.lab.simulator.recipe_run import run_simulation
-from lasgd.recipe.settings import SimulationSettings
 
 STORED = Path(__file__).with_name("same_results.json")
 

@@ -11,7 +11,7 @@ import pytest
 import lasgd
 
 ROOT = Path(lasgd.__file__).parent
-EXEMPT = ("system/", "emulation/network_namespaces.py")  # the second one needs Linux
+EXEMPT = ("system/", "lab/emulation/network_namespaces.py")  # the second one needs Linux
 
 MODULES = {"fcntl", "resource", "pwd", "grp", "termios", "tty", "pty", "select", "msvcrt", "winreg"}
 PORTABLE_NAMES = {

@@ -29,8 +29,8 @@ from lasgd.launcher.ddp.attempts import AttemptReport, AttemptStatus
 from lasgd.launcher.elastic.run_outcome import ElasticReport, ElasticStatus
 from lasgd.network.messaging.key_value_service import KeyValueService
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION
+from lasgd.records.folder.records import RankSummary
 from lasgd.storage.recording.rank_reports import RankReport
-from lasgd.storage.run_folder.records import RankSummary
 
 SOURCES, PINNED = Path(lasgd.__file__).parent, Path(__file__).with_name("wire_format.txt")
 HOW_TO_RAISE = (

@@ -12,8 +12,8 @@ from torch import nn
 from census.tasks import Task
 from lasgd.algorithms import registry
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.emulation.cluster.compute_models import StepTimes
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.compute_models import StepTimes
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from shared.virtual_training import TrainingLoop, train_simulated
 

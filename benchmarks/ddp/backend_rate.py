@@ -27,7 +27,7 @@ import torch.distributed as dist
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from ddp.hosts import SECRET, UNLIMITED, lasgd_run
-from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 NAME = "backend_rate"

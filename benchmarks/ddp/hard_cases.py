@@ -18,7 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from ddp.hosts import UNLIMITED, Outcome, run_on_hosts
-from lasgd.emulation.cluster.spec import Link
+from lasgd.lab.emulation.cluster.spec import Link
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
 

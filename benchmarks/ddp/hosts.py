@@ -16,8 +16,8 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import warm_python
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 UNLIMITED = Link(12.5e9, 12.5e9)

@@ -27,7 +27,7 @@ import torch
 from ddp.hosts import PORT, SECRET, behind_nat
 from ddp.launcher_faults import FAULTS, LINK, NAMES, PROGRAM, run_fault, start_hosts
 from ddp.launcher_ssh import ENDINGS, run_ssh
-from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from program_runs import Cluster, Machine
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from ddp.hosts import PROGRAMS, SECRET, behind_nat, lasgd_run
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from program_runs import Cluster, Machine
 
 PROGRAM = str(PROGRAMS / "controlled.py")

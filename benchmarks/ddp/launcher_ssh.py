@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from ddp.launcher_faults import LINK, NAMES, PROGRAM, REACTION_S, TIMEOUT_S, partition, pids_on
-from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 from program_runs import Cluster
 
 ENDINGS = {"finish": 0, "Ctrl-C": 130, "kill ssh": 1, "partition": 1, "kill launcher": -9}

@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 import planted_defects
 from ddp.hosts import PROGRAMS, UNLIMITED, run_on_hosts
-from lasgd.emulation.cluster.spec import Link
+from lasgd.lab.emulation.cluster.spec import Link
 from shared.char_lm import WIDTH, CharTransformer, help_tokens
 from shared.reporting import FOLDER, Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options

@@ -38,7 +38,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 import function_runs
 from ddp.hosts import PROGRAMS, UNLIMITED, link_for, run_on_hosts
-from lasgd.emulation.cluster.spec import Link
+from lasgd.lab.emulation.cluster.spec import Link
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
 

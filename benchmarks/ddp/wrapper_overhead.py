@@ -15,7 +15,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from ddp.hosts import PROGRAMS, UNLIMITED, run_on_hosts
-from lasgd.emulation.cluster.spec import Link
+from lasgd.lab.emulation.cluster.spec import Link
 from shared.reporting import FOLDER, Bar, Report, make_parser, result_path, run_card
 
 NAME = "ddp_overhead"

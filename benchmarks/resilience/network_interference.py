@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from emulated_runs import enter_namespace
-from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 
 _SO_ORIGINAL_DST = 80
 

@@ -15,9 +15,9 @@ from torch import nn
 from lasgd.algorithms import registry
 from lasgd.core.collectives.codecs import WIRE_FORMATS
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.emulation.cluster.compute_models import StepTimes
-from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.emulation.cluster.spec import FLOW_WEIGHT_SIGMA
+from lasgd.lab.emulation.cluster.compute_models import StepTimes
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.spec import FLOW_WEIGHT_SIGMA
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from lasgd.runtime.engine.rounds import MAX_INTERPRETER_S

@@ -12,7 +12,7 @@ import contextlib
 from typing import Any
 from unittest.mock import patch
 
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 
 PUSH_SUM_ALGORITHMS = ("sgp", "osgp")
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.recipe.data.dataset import open_data
+from lasgd.lab.recipe.data.dataset import open_data
 
 SIZE = 16
 """The image size in pixels."""

@@ -8,13 +8,13 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.core.agreement.end_plan import EndReason
+from lasgd.lab.recipe.training import lr_factor
 from lasgd.lab.simulator.simulation import (
     SimulationConfig,
     adapt_optimizers,
     build_cluster,
     create_replica,
 )
-from lasgd.recipe.training import lr_factor
 
 WARMUP = 0.05
 """The fraction of the run used for learning rate warm-up, before the cosine decay."""

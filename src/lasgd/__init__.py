@@ -47,8 +47,8 @@ if TYPE_CHECKING:
     from lasgd.ddp.mean import mean_model
     from lasgd.ddp.registration import stats
     from lasgd.ddp.wrapper import DistributedDataParallel
+    from lasgd.lab.recipe.classifier import load_classifier
     from lasgd.network.rendezvous.group import RankGroup
-    from lasgd.recipe.classifier import load_classifier
     from lasgd.runtime.averaging import Averaging
     from lasgd.runtime.data.sampler import ElasticSampler
     from lasgd.storage.recording.recorder import Recorder
@@ -87,7 +87,7 @@ _LAZY_MODULES = {
     "attach": "api.attach",
     "connect": "api.attach",
     "fully_shard": "ddp.fsdp",
-    "load_classifier": "recipe.classifier",
+    "load_classifier": "lab.recipe.classifier",
     "mean_model": "ddp.mean",
     "select_device": "system.devices",
     "stats": "ddp.registration",

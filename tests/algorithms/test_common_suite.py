@@ -12,7 +12,7 @@ import torch
 
 from lasgd.algorithms import registry
 from lasgd.core.agreement.end_plan import EndReason
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from quadratics import Descent, Run, decaying
 from scripted_driver import Point
 

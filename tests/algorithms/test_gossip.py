@@ -19,7 +19,7 @@ from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import Receive, ReceivedMessage, Send
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from quadratics import Run
 
 

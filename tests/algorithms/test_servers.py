@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.emulation.cluster.compute_models import StepTimes
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.compute_models import StepTimes
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 from quadratics import Run
 from shared.virtual_training import TrainingLoop, train_simulated

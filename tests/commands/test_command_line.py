@@ -12,19 +12,19 @@ import sys
 import types
 from pathlib import Path
 
+import lasgd.recipe
 import pytest
 
 import lasgd
 import lasgd.commands.train
-import lasgd.recipe
-import lasgd.recipe.data.dataset
-import lasgd.recipe.launch
+import lasgd.lab.recipe.data.dataset
+import lasgd.lab.recipe.launch
 from lasgd.algorithms import registry
 from lasgd.commands.app import main
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.recipe.launch import TRAIN
-from lasgd.recipe.settings import TrainSettings
-from lasgd.storage.run_folder.records import RunRecord, write_run
+from lasgd.lab.recipe.launch import TRAIN
+from lasgd.lab.recipe.settings import TrainSettings
+from lasgd.records.folder.records import RunRecord, write_run
 
 
 class Launched:
@@ -56,7 +56,7 @@ def launched(monkeypatch, tmp_path):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
     launched = Launched()
-    monkeypatch.setattr(lasgd.recipe.launch, "launch", launched)
+    monkeypatch.setattr(lasgd.lab.recipe.launch, "launch", launched)
     return launched
 
 
@@ -323,9 +323,9 @@ def test_an_unexpected_error_is_a_line_and_its_traceback_a_file(launched, capsys
 def torchrun(monkeypatch, launched):
     """A rank as torchrun starts it; `run_rank` only remembers."""
     calls: list[tuple] = []
-    module = types.ModuleType("lasgd.recipe.rank")
+    module = types.ModuleType("lasgd.lab.recipe.rank")
     module.run_rank = lambda *arguments: calls.append(arguments) or 0  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "lasgd.recipe.rank", module)
+    monkeypatch.setitem(sys.modules, "lasgd.lab.recipe.rank", module)
     monkeypatch.setattr(lasgd.recipe, "rank", module, raising=False)
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "3")
@@ -463,10 +463,10 @@ def test_ctrl_c_ends_the_command_at_once_but_raises_where_cleanup_is_needed(
 
     def open_data(*_, **__):
         seen["open_data"] = signal.getsignal(signal.SIGINT)
-        return lasgd.recipe.data.dataset.open_data("digits")
+        return lasgd.lab.recipe.data.dataset.open_data("digits")
 
     monkeypatch.setattr(lasgd.commands.train, "check_settings", noting)
-    monkeypatch.setattr("lasgd.recipe.training.open_data", open_data)
+    monkeypatch.setattr("lasgd.lab.recipe.training.open_data", open_data)
     (tmp_path / "images.tar").touch()
     assert main(["train", "--data", "images.tar"]) == 0
     assert seen == {"check": signal.SIG_DFL, "open_data": signal.default_int_handler}

@@ -12,9 +12,9 @@ from lasgd.commands.options import (
     read_resumed_settings,
     validate_settings,
 )
-from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.settings import SimulationSettings, TrainSettings
+from lasgd.lab.emulation.cluster.spec import parse_condition
+from lasgd.lab.recipe.settings import SimulationSettings, TrainSettings
 
 
 def test_two_budgets_are_refused():

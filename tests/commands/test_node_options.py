@@ -4,7 +4,7 @@ import pytest
 
 from lasgd.commands.validation import collapse_nodes, reject_nodes, resolve_nodes
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.settings import SimulationSettings, TrainSettings
+from lasgd.lab.recipe.settings import SimulationSettings, TrainSettings
 
 
 def resolve(local_ranks: int | None = None, **settings) -> TrainSettings:

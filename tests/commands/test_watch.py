@@ -9,7 +9,7 @@ import pytest
 
 from lasgd.commands import watch as module
 from lasgd.commands.app import main
-from lasgd.storage.run_folder.records import write_run
+from lasgd.records.folder.records import write_run
 from run_states import record, write_state
 
 
@@ -30,7 +30,7 @@ def test_without_a_folder_the_newest_run_is_watched(tmp_path, capsys, monkeypatc
 
 
 def test_a_pipe_gets_plain_lines_and_at_the_end_the_summary(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.display.LOG_INTERVAL_S", 0.0)
+    monkeypatch.setattr("lasgd.lab.recipe.display.LOG_INTERVAL_S", 0.0)
     write_state(tmp_path)
 
     def next_second(_):

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from function_runs import FAST, SLOW, TIMEOUT_S, Rank, run_program
-from lasgd.storage.run_folder.progress import read_state, read_status
+from lasgd.records.folder.progress import read_state, read_status
 from simulated_devices import needs_simulated_device
 from two_hosts import two_hosts
 

@@ -10,7 +10,7 @@ import pytest
 
 from lasgd.ddp.monitor import Monitor
 from lasgd.ddp.recording import DdpRecorder
-from lasgd.storage.run_folder.records import read_lines, read_run
+from lasgd.records.folder.records import read_lines, read_run
 
 STORED = Path(__file__).parents[1] / "storage" / "run_folder" / "stored" / "1-late"
 

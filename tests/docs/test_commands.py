@@ -15,7 +15,7 @@ from lasgd.commands.compare import ComparisonOptions, build_plan
 from lasgd.commands.run import delimit_command
 from lasgd.commands.validation import check_settings, check_simulation
 from lasgd.errors import LasgdError
-from lasgd.recipe.settings import TrainSettings
+from lasgd.lab.recipe.settings import TrainSettings
 from lasgd.system.extras import EXTRAS
 from training_runs import Command, running
 

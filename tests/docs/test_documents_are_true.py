@@ -12,7 +12,7 @@ from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
 from lasgd.core.model import fragment_state
 from lasgd.core.model.fragment_state import ResidualState
-from lasgd.recipe.settings import MAY_DIFFER, option
+from lasgd.lab.recipe.settings import MAY_DIFFER, option
 from lasgd.runtime.lifecycle import phase
 from lasgd.runtime.lifecycle.phase import LifecyclePhase
 

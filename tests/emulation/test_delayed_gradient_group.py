@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.errors import ConfigurationError, PeerError
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.network.transport.cost import ring_all_reduce_s
 from scripted_network import ScriptedNetwork
 from virtual_clock import VirtualClock

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.delayed_transport import DelayedP2PTransport, EmulatedLink
+from lasgd.lab.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.delayed_transport import DelayedP2PTransport, EmulatedLink
 from lasgd.network.transport.base import P2PMessage
 
 SIZE = 1000

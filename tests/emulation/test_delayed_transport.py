@@ -3,9 +3,9 @@ import math
 import pytest
 import torch
 
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.errors import PeerError
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.network.transport.base import Transport
 from lasgd.network.transport.cost import broadcast_s, ring_all_reduce_s
 from virtual_clock import VirtualClock

@@ -20,16 +20,16 @@ import torch.distributed as dist
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.emulation import network_namespaces
-from lasgd.emulation.cluster.network_model import frame_bytes
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.network_namespaces import (
+from lasgd.errors import ConfigurationError
+from lasgd.lab.emulation import network_namespaces
+from lasgd.lab.emulation.cluster.network_model import frame_bytes
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.network_namespaces import (
     ShapedNetwork,
     namespaces_unavailable_reason,
     remove_stale_networks,
     token_bucket_bytes,
 )
-from lasgd.errors import ConfigurationError
 from lasgd.network.transport.cost import ring_all_reduce_s
 from warm_python import enter_network, server
 
@@ -437,8 +437,8 @@ def test_after_an_exception_the_machine_is_as_it_was():
 
 OWNER_PROGRAM = """
 import sys
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.network_namespaces import ShapedNetwork
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 with ShapedNetwork([Link(2.5e6, 2.5e6)] * 2):
     print("up", flush=True)
     sys.stdin.read()

@@ -3,9 +3,9 @@ import statistics
 
 import pytest
 
-from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
-from lasgd.emulation.slow_steps import SlowStepEmulator
 from lasgd.errors import ConfigurationError, InternalError
+from lasgd.lab.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.lab.emulation.slow_steps import SlowStepEmulator
 from virtual_clock import VirtualClock
 
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION
-from lasgd.storage.run_folder.progress import read_status
+from lasgd.records.folder.progress import read_status
 from training_runs import Command, finished, running, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

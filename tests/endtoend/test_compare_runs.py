@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from lasgd.storage.run_folder.records import read_json
+from lasgd.records.folder.records import read_json
 from training_runs import Command, running, wait_until
 from wide_model import WIDE
 

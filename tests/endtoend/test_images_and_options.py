@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from lasgd.emulation import network_namespaces
+from lasgd.lab.emulation import network_namespaces
 from training_runs import Command, Ranks, finished, running
 from wide_model import BYTES, WIDE
 

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from lasgd.storage.run_folder.records import has_checkpoint, read_run
+from lasgd.records.folder.records import has_checkpoint, read_run
 from training_runs import (
     Command,
     Ranks,

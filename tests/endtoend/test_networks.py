@@ -11,8 +11,8 @@ import shutil
 import pytest
 
 import emulated_runs
-from lasgd.emulation.cluster.spec import parse_condition
-from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
+from lasgd.lab.emulation.cluster.spec import parse_condition
+from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 from resilience import networks, thin_links, transport_probes
 from shared.reporting import Bar
 from warm_python import server

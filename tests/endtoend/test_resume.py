@@ -12,8 +12,8 @@ from itertools import chain
 import pytest
 import torch
 
+from lasgd.records.folder.records import read_lines, read_run
 from lasgd.storage.checkpoint.file_format import read_newest
-from lasgd.storage.run_folder.records import read_lines, read_run
 from training_runs import (
     Command,
     Ranks,
@@ -48,7 +48,7 @@ WITHOUT_WORKERS = (*SLOW, "--workers", "0")
 
 def record_positions_and_initial_state(rank: int) -> None:
     """Patches the trainer in a rank process to save the state that training starts from."""
-    from lasgd.recipe import rank as script
+    from lasgd.lab.recipe import rank as script
 
     train = script.train
 

@@ -10,11 +10,11 @@ import pytest
 import safetensors.torch
 
 from lasgd import load_classifier
-from lasgd.recipe import evaluation
-from lasgd.recipe.data.dataset import open_data, open_validation
-from lasgd.recipe.evaluation import evaluate
-from lasgd.recipe.models import build_model
-from lasgd.storage.run_folder.records import read_lines, read_run
+from lasgd.lab.recipe import evaluation
+from lasgd.lab.recipe.data.dataset import open_data, open_validation
+from lasgd.lab.recipe.evaluation import evaluate
+from lasgd.lab.recipe.models import build_model
+from lasgd.records.folder.records import read_lines, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import WIDE
 

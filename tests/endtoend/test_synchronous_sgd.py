@@ -14,7 +14,7 @@ import pytest
 
 from lasgd.core.status.header import HEADER_COLUMNS
 from lasgd.network.transport.cost import ring_all_reduce_s, ring_bytes_sent
-from lasgd.storage.run_folder.records import read_run
+from lasgd.records.folder.records import read_run
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 

@@ -9,9 +9,9 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 
-from lasgd.recipe import rank
-from lasgd.recipe.settings import TrainSettings
-from lasgd.storage.run_folder.records import read_lines, read_run
+from lasgd.lab.recipe import rank
+from lasgd.lab.recipe.settings import TrainSettings
+from lasgd.records.folder.records import read_lines, read_run
 from run_states import read_progress
 from training_runs import (
     Command,

@@ -12,7 +12,7 @@ import torch
 from PIL import Image
 
 from lasgd.commands.app import main
-from lasgd.storage.run_folder.records import read_run
+from lasgd.records.folder.records import read_run
 
 CLASSES = ("blue", "green", "red")
 SIZES = [(61, 44), (45, 70), (50, 50), (83, 47), (47, 58)]

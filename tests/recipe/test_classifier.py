@@ -19,8 +19,8 @@ from PIL import ExifTags, Image
 
 import lasgd
 from lasgd.commands.app import main
-from lasgd.recipe.data.dataset import open_data
-from lasgd.storage.run_folder.records import read_run
+from lasgd.lab.recipe.data.dataset import open_data
+from lasgd.records.folder.records import read_run
 from lasgd.system import host
 
 
@@ -279,7 +279,7 @@ def test_a_run_folder_executes_code_only_if_the_user_repeats_its_import_path(
     monkeypatch.chdir(copy)
     monkeypatch.setattr(sys, "path", list(sys.path))
     (copy / "foreign_model.py").write_text(
-        "from lasgd.recipe.models import CNN4, NORMS\nopen('executed', 'w').close()\n"
+        "from lasgd.lab.recipe.models import CNN4, NORMS\nopen('executed', 'w').close()\n"
         "def net(num_classes): return CNN4(num_classes, 3, NORMS['batch'])"
     )
     edit(copy / "classifier.json", model="foreign_model:net")

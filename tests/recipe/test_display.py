@@ -7,9 +7,9 @@ import io
 import pytest
 from rich.console import Console
 
-from lasgd.recipe import display as live
-from lasgd.recipe.display import print_summary
-from lasgd.storage.run_folder.records import write_run
+from lasgd.lab.recipe import display as live
+from lasgd.lab.recipe.display import print_summary
+from lasgd.records.folder.records import write_run
 from run_states import record, write_state
 
 

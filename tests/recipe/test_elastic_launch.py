@@ -10,7 +10,7 @@ import signal
 import pytest
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.storage.run_folder.records import DEPARTED_MESSAGE, read_run
+from lasgd.records.folder.records import DEPARTED_MESSAGE, read_run
 
 pytestmark = pytest.mark.processes
 

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from fake_ranks import FAKE
-from lasgd.emulation import network_namespaces
 from lasgd.errors import DataError, LasgdError, PeerError
+from lasgd.lab.emulation import network_namespaces
+from lasgd.lab.recipe.launch import launch
+from lasgd.lab.recipe.settings import TrainSettings
+from lasgd.lab.recipe.stored_settings import read_settings
 from lasgd.launcher.processes.supervisor import ProcessSupervisor
-from lasgd.recipe.launch import launch
-from lasgd.recipe.settings import TrainSettings
-from lasgd.recipe.stored_settings import read_settings
-from lasgd.storage.run_folder.records import read_run
+from lasgd.records.folder.records import read_run
 from lasgd.system.host import usable_cores
 from portable_processes import KILLED
 from training_runs import Command, running
@@ -300,8 +300,8 @@ dist.destroy_process_group()
 LAUNCH = """
 import sys
 from pathlib import Path
-from lasgd.recipe.launch import launch
-from lasgd.recipe.settings import TrainSettings
+from lasgd.lab.recipe.launch import launch
+from lasgd.lab.recipe.settings import TrainSettings
 command = ("-m", "lasgd.launcher.processes.rank_main", "rendezvous_rank")
 sys.exit(launch(TrainSettings(ranks=2, condition=sys.argv[1]), Path("out"), command=command))
 """

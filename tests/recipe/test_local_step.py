@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.recipe.training import lr_factor
+from lasgd.lab.recipe.training import lr_factor
 
 
 def test_the_warm_up_rises_in_proportion_and_never_from_zero():

@@ -18,9 +18,9 @@ from safetensors.torch import load_file, save_file
 
 import lasgd
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.model_libraries import find_model, pretrained_preprocessing
-from lasgd.recipe.models import build_model
-from lasgd.storage.run_folder.records import read_run
+from lasgd.lab.recipe.model_libraries import find_model, pretrained_preprocessing
+from lasgd.lab.recipe.models import build_model
+from lasgd.records.folder.records import read_run
 
 pytestmark = [
     pytest.mark.slow,

@@ -7,8 +7,8 @@ from torch import nn
 
 from helpers import slow
 from lasgd.errors import ConfigurationError
-from lasgd.recipe.models import BUILT_IN, WeightStandardizedConv2d, build_model, check_model
-from lasgd.recipe.settings import TrainSettings
+from lasgd.lab.recipe.models import BUILT_IN, WeightStandardizedConv2d, build_model, check_model
+from lasgd.lab.recipe.settings import TrainSettings
 
 LARGE = ("resnet18", "resnet50")
 

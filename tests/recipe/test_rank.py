@@ -9,17 +9,17 @@ import torch
 from pictures import make_dataset
 
 import lasgd
-from lasgd.recipe import evaluation, rank, training
-from lasgd.recipe.settings import TrainSettings
-from lasgd.storage.run_folder.lock import prepare_run_folder
-from lasgd.storage.run_folder.records import read_lines, read_run
+from lasgd.lab.recipe import evaluation, rank, training
+from lasgd.lab.recipe.settings import TrainSettings
+from lasgd.records.folder.lock import prepare_run_folder
+from lasgd.records.folder.records import read_lines, read_run
 
 pytestmark = pytest.mark.usefixtures("one_thread", "with_local_sgd")
 
 
 @pytest.fixture
 def one_thread(monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.evaluation.usable_cores", lambda: 1)
+    monkeypatch.setattr("lasgd.lab.recipe.evaluation.usable_cores", lambda: 1)
 
 
 def run(out, resumes=False, **changes) -> int:

@@ -8,11 +8,11 @@ from torch import nn
 
 from lasgd.commands import options as config
 from lasgd.errors import ConfigurationError
-from lasgd.recipe import training
-from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.models import build_model
-from lasgd.recipe.settings import IMAGENET, TrainSettings, resolve_preset
-from lasgd.recipe.training import make_model, make_optimizer
+from lasgd.lab.recipe import training
+from lasgd.lab.recipe.data.dataset import open_data
+from lasgd.lab.recipe.models import build_model
+from lasgd.lab.recipe.settings import IMAGENET, TrainSettings, resolve_preset
+from lasgd.lab.recipe.training import make_model, make_optimizer
 
 DIGITS = open_data("digits")
 IMAGES = torch.randn(8, 1, 8, 8, generator=torch.Generator().manual_seed(0))
@@ -84,7 +84,7 @@ def test_the_learning_rate_of_the_preset_grows_with_the_samples_of_one_step():
 
 
 def test_the_preset_starts_no_more_processes_than_there_are_cores(monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.settings.usable_cores", lambda: 16)
+    monkeypatch.setattr("lasgd.lab.recipe.settings.usable_cores", lambda: 16)
     workers = [
         resolve_preset("imagenet", {"data": "x", "ranks": ranks}, {})["workers"]
         for ranks in (1, 4, 32)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from PIL import Image
 
-from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.settings import TrainSettings
-from lasgd.recipe.training import budget, open_dataset
+from lasgd.lab.recipe.data.dataset import open_data
+from lasgd.lab.recipe.settings import TrainSettings
+from lasgd.lab.recipe.training import budget, open_dataset
 
 DIGITS = open_data("digits")
 

@@ -21,13 +21,13 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Self
 
 from lasgd.elastic.lighthouse.membership_service import MembershipService
-from lasgd.emulation.cluster.spec import parse_condition
-from lasgd.emulation.network_namespaces import (
+from lasgd.errors import ConfigurationError
+from lasgd.lab.emulation.cluster.spec import parse_condition
+from lasgd.lab.emulation.network_namespaces import (
     ShapedNetwork,
     namespaces_unavailable_reason,
     token_bucket_bytes,
 )
-from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
 from lasgd.system.tcp import reserve_port

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from lasgd.recipe.launch import launch
-from lasgd.recipe.settings import TrainSettings
+from lasgd.lab.recipe.launch import launch
+from lasgd.lab.recipe.settings import TrainSettings
 from training_runs import Command, running
 
 FAKE = ("-m", "lasgd.launcher.processes.rank_main", "fake_rank")
@@ -161,8 +161,8 @@ class Fakes:
             "from pathlib import Path\n"
             "from lasgd.launcher.processes import supervisor\n"
             "from lasgd.errors import LasgdError\n"
-            "from lasgd.recipe.launch import launch\n"
-            "from lasgd.recipe.settings import TrainSettings\n"
+            "from lasgd.lab.recipe.launch import launch\n"
+            "from lasgd.lab.recipe.settings import TrainSettings\n"
             f"supervisor.GRACE_S = {grace_s}\n"
             f"settings = TrainSettings(ranks={world_size}, elastic={elastic})\n"
             f"try: code = launch(settings, Path({str(self.out)!r}), command={FAKE!r})\n"

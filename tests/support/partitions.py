@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lasgd.emulation.network_namespaces import ShapedNetwork, _ip
+from lasgd.lab.emulation.network_namespaces import ShapedNetwork, _ip
 
 
 def disconnect(network: ShapedNetwork, rank: int) -> None:

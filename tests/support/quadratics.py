@@ -22,7 +22,7 @@ from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.model.hooks import ReplicaHooks
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from lasgd.lab.simulator.virtual_clock import ScheduledCall

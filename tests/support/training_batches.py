@@ -7,9 +7,9 @@ from collections.abc import Generator
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+from lasgd.lab.recipe.data.batches import Batch
+from lasgd.lab.recipe.data.dataset import ImageSplits
 from lasgd.lab.simulator.recipe_run import ShardBatches
-from lasgd.recipe.data.batches import Batch
-from lasgd.recipe.data.dataset import ImageSplits
 
 
 class _Shard(IterableDataset):

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.storage.run_folder.records import RunRecord, read_run
-from lasgd.storage.run_folder.versions import find_checkpoints
+from lasgd.records.folder.records import RunRecord, read_run
+from lasgd.records.folder.versions import find_checkpoints
 from ports import free_port
 from warm_python import Python
 
@@ -209,7 +209,7 @@ def record_positions(rank: int) -> None:
     """Patches the trainer in a rank process to log the image indices of every batch."""
     import torch
 
-    from lasgd.recipe.data.batches import Batch
+    from lasgd.lab.recipe.data.batches import Batch
 
     to_device = Batch.on
 

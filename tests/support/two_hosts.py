@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.network_namespaces import (
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.network_namespaces import (
     ShapedNetwork,
     _ip,
     _run,

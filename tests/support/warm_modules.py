@@ -7,8 +7,8 @@ import importlib
 
 NAMES = [
     "lasgd.commands.app",
-    "lasgd.recipe.rank",
-    "lasgd.recipe.launch",
+    "lasgd.lab.recipe.rank",
+    "lasgd.lab.recipe.launch",
     "lasgd.network.messaging.authentication",
     "torch._dynamo",
     "torch.distributed.fsdp",
@@ -26,6 +26,8 @@ NAMES = [
 gc.disable()
 for name in NAMES:
     importlib.import_module(name)
-importlib.import_module("lasgd.recipe.data.dataset")._load_digits()  # which most of them train with
+importlib.import_module(
+    "lasgd.lab.recipe.data.dataset"
+)._load_digits()  # which most of them train with
 gc.enable()
 gc.freeze()  # else a search in a new process copies all this: for half a second everything waits

@@ -25,13 +25,13 @@ from lasgd.network.rendezvous.group import RankGroup, StaticRendezvous
 from lasgd.network.rendezvous.rank_state_file import STATE_FILE
 from lasgd.network.rendezvous.torchrun import wait_peers
 from lasgd.network.transport.base import Transport
+from lasgd.records.trackers import Tracker
 from lasgd.runtime.averaging import Averaging
 from lasgd.runtime.construction import wait_workers
 from lasgd.runtime.membership.initial_sync import check_writable
 from lasgd.runtime.nodes.role_selection import wait_role
 from lasgd.runtime.run_plan import RunArguments, RunPlan
 from lasgd.runtime.training_loop import RankRuntime, close_previous_runs
-from lasgd.storage.recording.trackers import Tracker
 from lasgd.storage.run_files import RunFiles, create_run_files
 from lasgd.system import devices
 from lasgd.system.host import raise_open_file_limit

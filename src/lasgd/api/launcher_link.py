@@ -17,9 +17,9 @@ from pathlib import Path
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.errors import LasgdError
 from lasgd.network.rendezvous.rank_state_file import INTERRUPTED, announce_process, withdraw_process
+from lasgd.records.folder.model_file import save_model
 from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.runtime.training_loop import RankRuntime
-from lasgd.storage.run_folder.model_file import save_model
 from lasgd.system.interrupts import exit_on_sigint, signal_handler
 
 

@@ -30,10 +30,10 @@ from lasgd.commands import (
 )
 from lasgd.commands.options import assign_help_groups, format_validation_error
 from lasgd.commands.unexpected_errors import describe_unexpected_error
-from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.lab.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.lab.recipe.settings import SimulationSettings, TrainSettings
 from lasgd.launcher.network.invitation import INVITATION
-from lasgd.recipe.settings import SimulationSettings, TrainSettings
 from lasgd.system.escaping_console import EscapingConsole
 from lasgd.system.extras import require
 from lasgd.system.interrupts import exit_on_sigint

@@ -20,15 +20,15 @@ from lasgd.commands.options import (
 )
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.commands.validation import check_data_and_model, check_settings, reject_nodes
-from lasgd.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.errors import ConfigurationError, LasgdError, unknown_name_error
 from lasgd.lab.compare.plan import ComparisonEntry, ComparisonPlan, PlannedRun, TuningMode
 from lasgd.lab.compare.report import TARGET_FRACTION, terminal_chart, write_report
 from lasgd.lab.compare.runner import ComparisonRunner
+from lasgd.lab.emulation.cluster.spec import ClusterSpec, parse_condition
+from lasgd.lab.recipe.settings import ConditionField, TrainSettings, option
+from lasgd.lab.recipe.stored_settings import read_settings
 from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
-from lasgd.recipe.settings import ConditionField, TrainSettings, option
-from lasgd.recipe.stored_settings import read_settings
-from lasgd.storage.run_folder.lock import new_run_path
+from lasgd.records.folder.lock import new_run_path
 from lasgd.system.output import fail_safe_output, print_error, print_line
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from cyclopts import Parameter, validators
 
 from lasgd.errors import ConfigurationError, DataError, format_count
-from lasgd.storage.run_folder.records import SETTINGS_FILE, read_run, read_versioned
+from lasgd.records.folder.records import SETTINGS_FILE, read_run, read_versioned
 from lasgd.system.output import print_error, print_line
 
 PREDICT_HELP = "Classify pictures with the model of a finished run."
@@ -44,11 +44,11 @@ def predict(
         images: Image files, or folders to search for them.
         top: Number of classes to show for each image, the most probable first.
     """
-    from lasgd.recipe.classifier import (
+    from lasgd.lab.recipe.classifier import (
         classify,  # imports torch
         load_classifier,
     )
-    from lasgd.recipe.data.images import list_images
+    from lasgd.lab.recipe.data.images import list_images
     from lasgd.system.devices import select_device
 
     paths = []
@@ -97,9 +97,9 @@ def evaluate(
             <class>/*. Default: the run's dataset.
         workers: Number of DataLoader worker processes.
     """
-    from lasgd.recipe import evaluation  # imports torch
-    from lasgd.recipe.classifier import load_classifier
-    from lasgd.recipe.data.dataset import VALIDATION_KEY, open_validation
+    from lasgd.lab.recipe import evaluation  # imports torch
+    from lasgd.lab.recipe.classifier import load_classifier
+    from lasgd.lab.recipe.data.dataset import VALIDATION_KEY, open_validation
     from lasgd.system.devices import select_device
 
     classifier, transform = load_classifier(run, model=model)

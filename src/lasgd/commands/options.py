@@ -14,7 +14,7 @@ from cyclopts import Group, Parameter
 from pydantic import ValidationError
 
 from lasgd.errors import ConfigurationError, unknown_name_error
-from lasgd.recipe.settings import (
+from lasgd.lab.recipe.settings import (
     BUDGETS,
     MAY_DIFFER,
     PRETRAINED_LR,
@@ -23,8 +23,8 @@ from lasgd.recipe.settings import (
     option,
     resolve_preset,
 )
-from lasgd.recipe.stored_settings import read_settings
-from lasgd.storage.run_folder.records import SETTINGS_FILE, check_format
+from lasgd.lab.recipe.stored_settings import read_settings
+from lasgd.records.folder.records import SETTINGS_FILE, check_format
 
 # The sections of `--help`
 

@@ -8,8 +8,8 @@ from lasgd.commands.options import FLATTEN, CommonPath, resolve_settings
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.commands.validation import check_simulation, collapse_nodes
 from lasgd.errors import format_count
-from lasgd.recipe.settings import SimulationSettings, run_name
-from lasgd.storage.run_folder.lock import new_run_path, prepare_run_folder
+from lasgd.lab.recipe.settings import SimulationSettings, run_name
+from lasgd.records.folder.lock import new_run_path, prepare_run_folder
 from lasgd.system.interrupts import raise_on_sigint
 from lasgd.system.output import fail_safe_output, print_line
 

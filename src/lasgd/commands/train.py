@@ -22,14 +22,14 @@ from lasgd.commands.options import (
 from lasgd.commands.unexpected_errors import report_unexpected_errors
 from lasgd.commands.validation import check_data_and_model, check_settings, resolve_nodes
 from lasgd.errors import ConfigurationError, format_count
+from lasgd.lab.recipe.display import print_summary
+from lasgd.lab.recipe.settings import TrainSettings, resume_options, run_name
+from lasgd.lab.recipe.stored_settings import write_settings
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.rank_main import record_error
-from lasgd.recipe.display import print_summary
-from lasgd.recipe.settings import TrainSettings, resume_options, run_name
-from lasgd.recipe.stored_settings import write_settings
-from lasgd.storage.run_folder.lock import check_unused, new_run_path, prepare_run_folder
-from lasgd.storage.run_folder.records import (
+from lasgd.records.folder.lock import check_unused, new_run_path, prepare_run_folder
+from lasgd.records.folder.records import (
     has_checkpoint,
     is_finished,
     reopen_finished,
@@ -114,7 +114,7 @@ def train(
         stack.enter_context(raise_on_sigint())
         try:
             if rank is None:
-                from lasgd.recipe.launch import launch
+                from lasgd.lab.recipe.launch import launch
 
                 code = launch(settings, out, bool(resume), trackers=tracker_names, join=rendezvous)
             else:
@@ -144,7 +144,7 @@ def _parse_trackers(text: str) -> tuple[str, ...]:
     """Returns the names in --trackers. Raises ConfigurationError for an unusable tracker."""
     names = tuple(split_choices(text))
     if names:
-        from lasgd.storage.recording.trackers import check_trackers
+        from lasgd.records.trackers import check_trackers
 
         check_trackers(names)
     return names
@@ -201,8 +201,8 @@ def _run_one_rank(
     settings: TrainSettings, out: Path, resumes: bool, rank: int, trackers: Sequence[str]
 ) -> int:
     """Runs this process as one of torchrun's ranks, and returns the exit code."""
-    from lasgd.recipe.launch import complete_record
-    from lasgd.recipe.rank import run_rank
+    from lasgd.lab.recipe.launch import complete_record
+    from lasgd.lab.recipe.rank import run_rank
 
     # Network namespaces would have to be created by the process that starts the ranks.
     emulation = "none" if settings.condition.link is None else "user space"

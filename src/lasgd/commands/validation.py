@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 from lasgd.errors import ConfigurationError, format_count
-from lasgd.recipe.settings import SimulationSettings, TrainSettings, is_library_model
+from lasgd.lab.recipe.settings import SimulationSettings, TrainSettings, is_library_model
 from lasgd.system.extras import require_torch
 from lasgd.system.interrupts import raise_on_sigint
 from lasgd.system.output import print_line
@@ -76,8 +76,8 @@ def check_settings(
     links = settings.condition.links(settings.replicas)
 
     require_torch()
+    from lasgd.lab.recipe.training import averaging_config
     from lasgd.lab.simulator.recipe_run import make_algorithm
-    from lasgd.recipe.training import averaging_config
 
     averaging_config(settings)  # creating the config checks its values
     _check_elastic_options(settings, make_algorithm(settings).supports_elastic, launcher)
@@ -115,8 +115,8 @@ def check_data_and_model(settings: TrainSettings) -> str:
     This also unpacks a dataset archive and downloads pretrained weights. Returns the description of
     the data to print. Raises ConfigurationError or DataError.
     """
-    from lasgd.recipe.models import BUILT_IN, build_model, check_model
-    from lasgd.recipe.training import open_dataset
+    from lasgd.lab.recipe.models import BUILT_IN, build_model, check_model
+    from lasgd.lab.recipe.training import open_dataset
     from lasgd.system.devices import resolve_device_type
 
     resolve_device_type(settings.device)

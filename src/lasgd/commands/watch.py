@@ -6,8 +6,8 @@ import time
 from json import dumps
 from pathlib import Path
 
-from lasgd.recipe.display import POLL_INTERVAL_S, ProgressDisplay, print_summary
-from lasgd.storage.run_folder.progress import newest_run, read_state, read_status
+from lasgd.lab.recipe.display import POLL_INTERVAL_S, ProgressDisplay, print_summary
+from lasgd.records.folder.progress import newest_run, read_state, read_status
 from lasgd.system.interrupts import raise_on_sigint
 from lasgd.system.output import print_line
 

@@ -9,11 +9,11 @@ from typing import Any
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.ddp.monitor import Monitor
 from lasgd.errors import LasgdError
-from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
+from lasgd.records.folder.records import RunRecord, Status, environment, write_run
+from lasgd.records.folder.reuse import set_aside_earlier_run
+from lasgd.records.metrics_logger import MetricsLogger
+from lasgd.records.trackers import TrackerSink, check_trackers
 from lasgd.storage.recording.recorder import ProgressRecorder
-from lasgd.storage.recording.trackers import TrackerSink, check_trackers
-from lasgd.storage.run_folder.records import RunRecord, Status, environment, write_run
-from lasgd.storage.run_folder.reuse import set_aside_earlier_run
 from lasgd.system.user_input import split_choices, trim
 
 

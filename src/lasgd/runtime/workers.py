@@ -16,6 +16,7 @@ from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.status.weighting import SizeWeighting
 from lasgd.core.update_rule.hyperparameters import Conditions
 from lasgd.errors import ConfigurationError, format_count
+from lasgd.records.metrics_logger import MetricsLogger
 from lasgd.runtime.data.shared_samples import SharedData
 from lasgd.runtime.engine.averager import Averager, CompressingAverager
 from lasgd.runtime.engine.communicator import Communicator
@@ -30,7 +31,6 @@ from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from lasgd.runtime.membership.frozen_weights import FrozenWeightServer, TrainedParameterMonitor
 from lasgd.runtime.membership.initial_sync import sent_to_joining_ranks
 from lasgd.runtime.membership.manager import MembershipManager
-from lasgd.runtime.monitoring.metrics_logger import MetricsLogger
 from lasgd.runtime.monitoring.round_warnings import UnlikeDataWarning
 from lasgd.runtime.monitoring.stats import TrainingStats, stats
 from lasgd.runtime.monitoring.watchdogs import ParentWatchdog

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from lasgd.records.folder.versions import find_checkpoints
+from lasgd.records.trackers import Tracker, TrackerSink, check_trackers
 from lasgd.runtime.membership.initial_sync import unique_state
 from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.run_plan import RunPlan
@@ -16,8 +18,6 @@ from lasgd.storage.checkpoint.file_format import Checkpoint, read_checkpoint, re
 from lasgd.storage.checkpoint.saving import CheckpointSaver
 from lasgd.storage.checkpoint.script_state import ScriptState
 from lasgd.storage.checkpoint.transfer import wait_newest
-from lasgd.storage.recording.trackers import Tracker, TrackerSink, check_trackers
-from lasgd.storage.run_folder.versions import find_checkpoints
 
 if TYPE_CHECKING:
     from lasgd.storage.recording.recorder import Recorder

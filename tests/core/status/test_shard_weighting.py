@@ -15,7 +15,7 @@ from lasgd.core.model.replica import Replica
 from lasgd.core.status.header import RankStatusField
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.status.weighting import MAX_SCALE, MAX_SPEED_RATIO, ShardWeighting
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from quadratics import Descent

@@ -18,7 +18,7 @@ from lasgd.core.status.header import RankStatusField
 from lasgd.core.status.health import Health
 from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
 from lasgd.core.status.weighting import MAX_LR_SCALE, SpeedWeighting
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from quadratics import Descent

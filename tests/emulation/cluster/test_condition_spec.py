@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.spec import PRESETS, ClusterSpec, Link, parse_condition
 from lasgd.errors import ConfigurationError
+from lasgd.lab.emulation.cluster.spec import PRESETS, ClusterSpec, Link, parse_condition
+from lasgd.lab.recipe.settings import SimulationSettings
 from lasgd.network.transport.cost import ring_all_reduce_s
-from lasgd.recipe.settings import SimulationSettings
 
 
 @pytest.mark.parametrize(

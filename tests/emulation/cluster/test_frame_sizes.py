@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.network_model import frame_bytes, mtu_bytes, payload_fraction
+from lasgd.lab.emulation.cluster.network_model import frame_bytes, mtu_bytes, payload_fraction
 
 MBIT = 125_000
 

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 
 pytestmark = [

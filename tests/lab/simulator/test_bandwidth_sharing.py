@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.errors import InternalError
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import (
     MessageArrival,
     NetworkFlowSimulator,

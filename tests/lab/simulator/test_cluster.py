@@ -17,8 +17,8 @@ from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.collectives.requests import AllReduceMean
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
-from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.errors import InternalError
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
 from scripted_driver import Point

@@ -9,8 +9,8 @@ import pytest
 
 from idle_ranks import simulate
 from lasgd.algorithms import registry
-from lasgd.emulation.cluster.compute_models import StepTimes
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.compute_models import StepTimes
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.costs import PLAIN, CpuCost
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
 

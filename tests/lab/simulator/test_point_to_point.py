@@ -27,8 +27,8 @@ from lasgd.core.collectives.requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.errors import InternalError
+from lasgd.lab.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.messages import SimulatedConnections
 from lasgd.lab.simulator.rank_state import SimulatedRank

@@ -11,15 +11,15 @@ import torch
 
 from lasgd.algorithms import registry
 from lasgd.commands.app import main
-from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.errors import ConfigurationError, DivergenceError
+from lasgd.lab.emulation.cluster.spec import parse_condition
+from lasgd.lab.recipe import training
+from lasgd.lab.recipe.data.dataset import open_data
+from lasgd.lab.recipe.settings import SimulationSettings
+from lasgd.lab.recipe.training import make_model, make_optimizer
 from lasgd.lab.simulator import recipe_run
 from lasgd.lab.simulator.recipe_run import ShardBatches, run_simulation
-from lasgd.recipe import training
-from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.settings import SimulationSettings
-from lasgd.recipe.training import make_model, make_optimizer
-from lasgd.storage.run_folder.records import read_lines, read_run
+from lasgd.records.folder.records import read_lines, read_run
 from training_batches import training_batches
 
 pytestmark = pytest.mark.slow

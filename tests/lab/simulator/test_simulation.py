@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 from idle_ranks import simulate
 from lasgd.algorithms import registry
-from lasgd.emulation.cluster.compute_models import StepTimes
-from lasgd.emulation.cluster.network_model import NetworkModel
-from lasgd.emulation.cluster.spec import parse_condition
 from lasgd.errors import ConfigurationError
+from lasgd.lab.emulation.cluster.compute_models import StepTimes
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.spec import parse_condition
 from lasgd.lab.simulator.costs import CpuCost
 from lasgd.lab.simulator.driver import STATUS_ROW_BYTES, SimulatedCluster
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig

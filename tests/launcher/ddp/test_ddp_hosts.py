@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("fcntl", reason="the benchmarks need Linux")
 
 from ddp import launcher, launcher_faults, launcher_ssh
-from lasgd.emulation.network_namespaces import namespaces_unavailable_reason
+from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 from program_runs import Cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(400)]

@@ -6,7 +6,7 @@ import pytest
 
 from archives import pack
 from lasgd.errors import DataError
-from lasgd.recipe.data.archive import unpack_cached
+from lasgd.lab.recipe.data.archive import unpack_cached
 from lasgd.system.files import cache_folder
 
 FILES = {f"set/train/cat/{number}.txt": os.urandom(1500) for number in range(20)}
@@ -14,7 +14,7 @@ FILES = {f"set/train/cat/{number}.txt": os.urandom(1500) for number in range(20)
 
 @pytest.fixture(autouse=True)
 def cache(tmp_path, monkeypatch):
-    monkeypatch.setattr("lasgd.recipe.data.archive.cache_folder", lambda: tmp_path / "cache")
+    monkeypatch.setattr("lasgd.lab.recipe.data.archive.cache_folder", lambda: tmp_path / "cache")
 
 
 def make_tar(path: Path, mode: str = "w", files: dict[str, bytes] = FILES) -> Path:

@@ -5,11 +5,11 @@ import pytest
 import torch
 from PIL import Image
 
-from lasgd.recipe.data import augment
-from lasgd.recipe.data.augment import Augmentation, build_transform, seeded_rng, stack_images
-from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.data.preprocessing import Preprocessing
-from lasgd.recipe.settings import TrainSettings, resolve_preset
+from lasgd.lab.recipe.data import augment
+from lasgd.lab.recipe.data.augment import Augmentation, build_transform, seeded_rng, stack_images
+from lasgd.lab.recipe.data.dataset import open_data
+from lasgd.lab.recipe.data.preprocessing import Preprocessing
+from lasgd.lab.recipe.settings import TrainSettings, resolve_preset
 
 KINDS = [
     Augmentation("shift"),

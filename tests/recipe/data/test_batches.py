@@ -13,12 +13,12 @@ import torch
 from PIL import Image
 
 from lasgd.errors import DataError
-from lasgd.recipe.data import augment, dataset
-from lasgd.recipe.data.batches import Batch, TrainingImages, training_loader, validation_loader
-from lasgd.recipe.data.dataset import ImageSplits, open_data
-from lasgd.recipe.data.images import ImageFiles, list_images
-from lasgd.recipe.evaluation import evaluate
-from lasgd.recipe.models import build_model
+from lasgd.lab.recipe.data import augment, dataset
+from lasgd.lab.recipe.data.batches import Batch, TrainingImages, training_loader, validation_loader
+from lasgd.lab.recipe.data.dataset import ImageSplits, open_data
+from lasgd.lab.recipe.data.images import ImageFiles, list_images
+from lasgd.lab.recipe.evaluation import evaluate
+from lasgd.lab.recipe.models import build_model
 from training_batches import training_batches
 
 EXAMPLES = Path(os.environ.get("LASGD_TEST_DATA", Path(__file__).parents[4] / "shared" / "data"))

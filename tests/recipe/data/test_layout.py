@@ -10,8 +10,8 @@ import pytest
 from PIL import Image
 
 from lasgd.errors import DataError
-from lasgd.recipe.data import dataset
-from lasgd.recipe.data.dataset import open_data, open_validation
+from lasgd.lab.recipe.data import dataset
+from lasgd.lab.recipe.data.dataset import open_data, open_validation
 
 COUNTS = {"bus": 20, "ship": 2, "train": 10, "tram": 1}
 

@@ -11,8 +11,8 @@ import pytest
 import torch
 from PIL import Image
 
-from lasgd.recipe.data.dataset import open_data
-from lasgd.recipe.data.preprocessing import Preprocessing
+from lasgd.lab.recipe.data.dataset import open_data
+from lasgd.lab.recipe.data.preprocessing import Preprocessing
 
 INK = np.tri(8, dtype=bool)
 

@@ -1,6 +1,6 @@
 import numpy as np
 
-from lasgd.recipe.data.augment import AUGMENTATION, SPLIT, derive_seed, permutation
+from lasgd.lab.recipe.data.augment import AUGMENTATION, SPLIT, derive_seed, permutation
 
 
 def test_the_order_is_the_same_on_every_machine_and_with_every_numpy():

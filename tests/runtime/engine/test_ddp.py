@@ -18,9 +18,9 @@ from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.status.rank_counters import RankCounters
-from lasgd.emulation.cluster.spec import Link
-from lasgd.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.errors import ConfigurationError, DivergenceError, InternalError, PeerError
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.network.transport.gloo import GlooTransport
 from lasgd.runtime.engine.gradient_sync import GradientSyncedReplica
 from messengers import local_peers

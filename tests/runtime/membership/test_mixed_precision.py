@@ -14,7 +14,7 @@ from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
-from lasgd.storage.run_folder.records import read_run
+from lasgd.records.folder.records import read_run
 from scripted_network import ScriptedNetwork
 from training_runs import wait_until
 

@@ -10,7 +10,7 @@ import torch
 
 from helpers import LIMIT_S, alone, small_model, train_step
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.monitoring import metrics_logger as module
+from lasgd.records import metrics_logger as module
 from simulated_devices import on_devices
 
 

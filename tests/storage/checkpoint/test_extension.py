@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, values, wait_all
 from lasgd.errors import ConfigurationError
-from lasgd.storage.run_folder.records import read_run
+from lasgd.records.folder.records import read_run
 from scripted_network import ScriptedNetwork
 
 N, LR = 48, 0.1

@@ -17,11 +17,11 @@ from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
+from lasgd.records.folder.lock import RankFolderLock, lock_folder
+from lasgd.records.folder.records import read_lines, read_run
+from lasgd.records.trackers import TrackerSink
 from lasgd.runtime.training_loop import Leadership
 from lasgd.storage.recording.rank_reports import member_events
-from lasgd.storage.recording.trackers import TrackerSink
-from lasgd.storage.run_folder.lock import RankFolderLock, lock_folder
-from lasgd.storage.run_folder.records import read_lines, read_run
 from scripted_network import ScriptedNetwork
 
 

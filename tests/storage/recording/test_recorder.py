@@ -12,7 +12,7 @@ import torch
 import lasgd
 from helpers import alone, raise_any, run_attached, small_model, train_step, until_finished
 from lasgd.errors import ConfigurationError
-from lasgd.storage.run_folder.records import PROGRESS_FILE, has_checkpoint, read_lines, read_run
+from lasgd.records.folder.records import PROGRESS_FILE, has_checkpoint, read_lines, read_run
 from lasgd.system import files
 from run_states import read_chrome_trace, read_progress
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from lasgd.errors import ConfigurationError
-from lasgd.storage.run_folder.lock import lock_folder, prepare_run_folder
+from lasgd.records.folder.lock import lock_folder, prepare_run_folder
 from lasgd.system import files
 
 
@@ -27,7 +27,7 @@ def test_a_lock_ends_with_its_process_and_is_not_inherited(tmp_path):
     program = (
         "import subprocess, sys\n"
         "from pathlib import Path\n"
-        "from lasgd.storage.run_folder.lock import lock_folder\n"
+        "from lasgd.records.folder.lock import lock_folder\n"
         "claim = lock_folder(Path(sys.argv[1]))\n"
         "claim.__enter__()\n"
         "child = subprocess.Popen(['sleep', '30'], stdout=subprocess.DEVNULL)\n"

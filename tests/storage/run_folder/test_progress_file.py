@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
-from lasgd.storage.run_folder.progress import ProgressWriter, read_state
-from lasgd.storage.run_folder.records import PROGRESS_FILE, read_lines, truncate_lines
+from lasgd.records.folder.progress import ProgressWriter, read_state
+from lasgd.records.folder.records import PROGRESS_FILE, read_lines, truncate_lines
 from run_states import read_progress
 
 

@@ -13,7 +13,7 @@ import stat
 import pytest
 
 from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.storage.run_folder.records import (
+from lasgd.records.folder.records import (
     EvalResult,
     HealthEvent,
     RankSummary,

@@ -7,10 +7,10 @@ import os
 import pytest
 
 from lasgd.errors import ConfigurationError
-from lasgd.storage.run_folder import progress
-from lasgd.storage.run_folder.lock import lock_folder
-from lasgd.storage.run_folder.progress import newest_run, read_status
-from lasgd.storage.run_folder.records import write_run
+from lasgd.records.folder import progress
+from lasgd.records.folder.lock import lock_folder
+from lasgd.records.folder.progress import newest_run, read_status
+from lasgd.records.folder.records import write_run
 from run_states import record, write_state
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from lasgd.errors import MalformedMessageError
-from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
+from lasgd.records.folder.timeline import Timeline, write_chrome_trace
 from run_states import read_chrome_trace
 
 

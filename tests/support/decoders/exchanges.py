@@ -34,10 +34,10 @@ from lasgd.network.rendezvous.broadcast import (
     wait_resized,
 )
 from lasgd.network.rendezvous.group import RankGroup
+from lasgd.records.folder import timeline
 from lasgd.runtime.membership.initial_sync import compare_details
 from lasgd.storage.checkpoint import transfer
 from lasgd.storage.recording.rank_reports import RankReport, rank_record
-from lasgd.storage.run_folder import timeline
 
 FREE_BYTES = 2**16
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
-from lasgd.emulation.cluster.spec import split_terms
-from lasgd.recipe.settings import TrainSettings, option
-from lasgd.storage.run_folder.records import read_lines, read_run
+from lasgd.lab.emulation.cluster.spec import split_terms
+from lasgd.lab.recipe.settings import TrainSettings, option
+from lasgd.records.folder.records import read_lines, read_run
 
 TuningMode = Literal["real", "virtual"]
 

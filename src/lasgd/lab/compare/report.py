@@ -10,8 +10,8 @@ from itertools import cycle
 from pathlib import Path
 
 from lasgd.lab.compare.plan import ComparisonPlan, RunResult, first_crossing, to_cli_options
-from lasgd.recipe.display import OVERRUN_LIMIT
-from lasgd.storage.run_folder.records import environment, write_json_atomically
+from lasgd.lab.recipe.display import OVERRUN_LIMIT
+from lasgd.records.folder.records import environment, write_json_atomically
 from lasgd.system.terminal import quote_command
 
 TARGET_FRACTION = 0.95

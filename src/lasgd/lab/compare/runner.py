@@ -17,10 +17,10 @@ from lasgd.lab.compare.plan import (
     RunResult,
     read_result,
 )
+from lasgd.lab.recipe.settings import option
 from lasgd.launcher.processes.child import ChildProcess, wait_stopped
-from lasgd.recipe.settings import option
-from lasgd.storage.run_folder.lock import is_locked, lock_folder
-from lasgd.storage.run_folder.records import (
+from lasgd.records.folder.lock import is_locked, lock_folder
+from lasgd.records.folder.records import (
     is_finished,
     read_json,
     read_lines,

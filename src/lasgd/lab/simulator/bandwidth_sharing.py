@@ -17,8 +17,8 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from lasgd.emulation.cluster.network_model import LinkId, NetworkModel
 from lasgd.errors import InternalError
+from lasgd.lab.emulation.cluster.network_model import LinkId, NetworkModel
 
 Link = TypeVar("Link", bound=Hashable)
 

@@ -42,8 +42,8 @@ from lasgd.core.collectives.requests import (
 )
 from lasgd.core.status.header import RankStatusField, header_row
 from lasgd.core.status.rank_counters import StepTimer
-from lasgd.emulation.cluster.network_model import NetworkModel
 from lasgd.errors import InternalError, format_ranks
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
 from lasgd.lab.simulator.costs import (
     COMMUNICATOR_SHARE,

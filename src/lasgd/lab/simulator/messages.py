@@ -16,7 +16,7 @@ from lasgd.core.collectives.requests import (
     StopResponse,
     WaitNextGossip,
 )
-from lasgd.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
+from lasgd.lab.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.bandwidth_sharing import NetworkFlowSimulator
 from lasgd.lab.simulator.costs import PLAIN, CpuCost
 from lasgd.lab.simulator.rank_state import PENDING, RankCoroutine

@@ -22,6 +22,15 @@ from lasgd.algorithms import registry
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.core.tensors.flat_layout import FlatLayout
 from lasgd.errors import ConfigurationError, DivergenceError
+from lasgd.lab.recipe import training
+from lasgd.lab.recipe.classifier import save_classifier
+from lasgd.lab.recipe.data.batches import Batch, TrainingImages
+from lasgd.lab.recipe.data.dataset import ImageSplits
+from lasgd.lab.recipe.display import print_summary
+from lasgd.lab.recipe.evaluation import SkippedImages, evaluate_run, save_snapshot
+from lasgd.lab.recipe.settings import SimulationSettings, TrainSettings
+from lasgd.lab.recipe.stored_settings import write_settings
+from lasgd.lab.recipe.training import budget, make_model, make_optimizer, open_dataset, rank_seed
 from lasgd.lab.simulator.simulation import (
     ModelSize,
     SimulationConfig,
@@ -29,20 +38,11 @@ from lasgd.lab.simulator.simulation import (
     build_cluster,
     create_replica,
 )
-from lasgd.recipe import training
-from lasgd.recipe.classifier import save_classifier
-from lasgd.recipe.data.batches import Batch, TrainingImages
-from lasgd.recipe.data.dataset import ImageSplits
-from lasgd.recipe.display import print_summary
-from lasgd.recipe.evaluation import SkippedImages, evaluate_run, save_snapshot
-from lasgd.recipe.settings import SimulationSettings, TrainSettings
-from lasgd.recipe.stored_settings import write_settings
-from lasgd.recipe.training import budget, make_model, make_optimizer, open_dataset, rank_seed
+from lasgd.records.folder.model_file import save_model
+from lasgd.records.folder.records import write_run
+from lasgd.records.folder.timeline import Timeline, write_chrome_trace
 from lasgd.runtime.data.sampler import ElasticSampler
 from lasgd.storage.recording.rank_reports import RankReport, build_record, rank_record
-from lasgd.storage.run_folder.model_file import save_model
-from lasgd.storage.run_folder.records import write_run
-from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
 from lasgd.system import devices
 from lasgd.system.host import available_memory_bytes, usable_cores
 from lasgd.system.output import print_line

@@ -31,8 +31,8 @@ from lasgd.core.model.hooks import ReplicaHooks
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.health import WARM_UP_STEPS
 from lasgd.core.status.rank_counters import RankCounters
-from lasgd.emulation.cluster.compute_models import StepTimes
-from lasgd.emulation.cluster.network_model import NetworkModel
+from lasgd.lab.emulation.cluster.compute_models import StepTimes
+from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, NO_OVERLAP, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback

@@ -23,9 +23,9 @@ from torch import Tensor
 
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count, Seconds, decode_text
+from lasgd.records.folder.model_file import save_tensors
+from lasgd.records.folder.versions import NewerFormatError, find_checkpoints
 from lasgd.runtime.data.batch_iterator import LoopPosition
-from lasgd.storage.run_folder.model_file import save_tensors
-from lasgd.storage.run_folder.versions import NewerFormatError, find_checkpoints
 
 AddTensor = Callable[[str, Tensor], None]
 """A callback that receives the name and the values of each dense tensor in a state."""

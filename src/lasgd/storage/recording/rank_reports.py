@@ -14,7 +14,7 @@ from pydantic import BaseModel, ValidationError
 from lasgd.core.agreement.run_state import SharedRunState
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.network.messaging.protocol import decode, malformed, require
-from lasgd.storage.run_folder.records import (
+from lasgd.records.folder.records import (
     HealthEvent,
     MemberEvent,
     RankSummary,

@@ -18,14 +18,10 @@ from typing import Any
 from lasgd.core.agreement.end_plan import EndReason
 from lasgd.errors import ConfigurationError, LasgdError, escape_controls
 from lasgd.network.rendezvous.group import RankGroup
-from lasgd.runtime.lifecycle.component import RuntimeComponent
-from lasgd.runtime.monitoring.metrics_logger import LogEntry
-from lasgd.runtime.training_loop import RankRuntime
-from lasgd.storage.recording.rank_reports import RankReport, build_record, rank_record
-from lasgd.storage.run_folder.lock import RankFolderLock
-from lasgd.storage.run_folder.model_file import save_model
-from lasgd.storage.run_folder.progress import ProgressWriter
-from lasgd.storage.run_folder.records import (
+from lasgd.records.folder.lock import RankFolderLock
+from lasgd.records.folder.model_file import save_model
+from lasgd.records.folder.progress import ProgressWriter
+from lasgd.records.folder.records import (
     DEPARTED_MESSAGE,
     PROGRESS_FILE,
     EvalResult,
@@ -38,7 +34,11 @@ from lasgd.storage.run_folder.records import (
     update_run,
     write_run,
 )
-from lasgd.storage.run_folder.timeline import Timeline, write_chrome_trace
+from lasgd.records.folder.timeline import Timeline, write_chrome_trace
+from lasgd.records.metrics_logger import LogEntry
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.runtime.training_loop import RankRuntime
+from lasgd.storage.recording.rank_reports import RankReport, build_record, rank_record
 
 MAX_TIMELINE_INTERVALS = 100_000
 """Limit on the timeline intervals of all ranks together. They take about 1 MB, which every rank
