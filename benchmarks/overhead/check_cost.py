@@ -16,11 +16,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.core.model.write_detector import WriteDetector
 from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.ddp import program_calls
-from lasgd.ddp.call_order import CallLog
-from lasgd.ddp.norms import NormRatios
-from lasgd.ddp.shard_check import ShardCheck
-from lasgd.ddp.skips import SkipWatch
+from lasgd.ddp.checks.call_order import CallLog
+from lasgd.ddp.checks.norms import NormRatios
+from lasgd.ddp.checks.shard_check import ShardCheck
+from lasgd.ddp.checks.skips import SkipWatch
+from lasgd.ddp.interception import program_calls
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 NAME = "check_cost"

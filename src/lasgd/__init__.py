@@ -43,10 +43,10 @@ from lasgd.version import __version__
 if TYPE_CHECKING:
     from lasgd.api.attach import attach, connect
     from lasgd.config import AveragingConfig
-    from lasgd.ddp.fsdp import fully_shard
-    from lasgd.ddp.mean import mean_model
-    from lasgd.ddp.registration import stats
-    from lasgd.ddp.wrapper import DistributedDataParallel
+    from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
+    from lasgd.ddp.wrappers.fsdp import fully_shard
+    from lasgd.ddp.wrappers.mean import mean_model
+    from lasgd.ddp.wrappers.registration import stats
     from lasgd.lab.recipe.classifier import load_classifier
     from lasgd.network.rendezvous.group import RankGroup
     from lasgd.runtime.averaging import Averaging
@@ -80,17 +80,17 @@ __all__ = [
 _LAZY_MODULES = {
     "Averaging": "runtime.averaging",
     "AveragingConfig": "config",
-    "DistributedDataParallel": "ddp.wrapper",
+    "DistributedDataParallel": "ddp.wrappers.data_parallel",
     "ElasticSampler": "runtime.data.sampler",
     "RankGroup": "network.rendezvous.group",
     "Recorder": "storage.recording.recorder",
     "attach": "api.attach",
     "connect": "api.attach",
-    "fully_shard": "ddp.fsdp",
+    "fully_shard": "ddp.wrappers.fsdp",
     "load_classifier": "lab.recipe.classifier",
-    "mean_model": "ddp.mean",
+    "mean_model": "ddp.wrappers.mean",
     "select_device": "system.devices",
-    "stats": "ddp.registration",
+    "stats": "ddp.wrappers.registration",
 }
 
 

@@ -18,16 +18,16 @@ from torch.utils.checkpoint import checkpoint
 
 import lasgd
 from lasgd.core.status.health import PersistenceTest
-from lasgd.ddp import modes
-from lasgd.ddp.coordinator import Coordinator
-from lasgd.ddp.equalizing import wait_mean
-from lasgd.ddp.handshake import AllReduceCost
-from lasgd.ddp.link_share import LinkShare
-from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
-from lasgd.ddp.machines import Cluster
-from lasgd.ddp.monitor import Monitor
-from lasgd.ddp.timing import IterationTimer, IterationTimes
-from lasgd.ddp.unlike_data import GradientComparison
+from lasgd.ddp.checks.lockstep import Resumed, Status, find_disagreement
+from lasgd.ddp.checks.unlike_data import GradientComparison
+from lasgd.ddp.choice.coordinator import Coordinator
+from lasgd.ddp.choice.equalizing import wait_mean
+from lasgd.ddp.choice.link_share import LinkShare
+from lasgd.ddp.choice.timing import IterationTimer, IterationTimes
+from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.ddp.ranks.handshake import AllReduceCost
+from lasgd.ddp.reporting.monitor import Monitor
+from lasgd.ddp.wrappers import modes
 from lasgd.network.backend.initialization import GroupFactory
 
 
@@ -112,8 +112,8 @@ def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
     monkeypatch, link_bytes_per_s, is_faster
 ):
     now_s = sent_bytes = 0.0
-    monkeypatch.setattr("lasgd.ddp.link_share.time.perf_counter", lambda: now_s)
-    monkeypatch.setattr("lasgd.ddp.link_share.limit_sending_rate", lambda *_: None)
+    monkeypatch.setattr("lasgd.ddp.choice.link_share.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr("lasgd.ddp.choice.link_share.limit_sending_rate", lambda *_: None)
     cluster = SimpleNamespace(
         is_fast=False, ring_size=2, nodes=[[0], [1]], cost=AllReduceCost(0, 1e5)
     )
@@ -130,7 +130,7 @@ def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
 
 def test_a_line_is_printed_every_five_minutes(monkeypatch, capsys):
     now_s = 1.0
-    monkeypatch.setattr("lasgd.ddp.monitor.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr("lasgd.ddp.reporting.monitor.time.perf_counter", lambda: now_s)
     monitor = Monitor([[0], [1]], is_speaker=True)
     monitor.start_clock()
     for _ in range(350):
@@ -227,7 +227,7 @@ def test_a_rank_that_the_program_starts_gets_the_class_too(tmp_path):
     (tmp_path / "parent.py").write_text(source)
     command = [sys.executable, "-m", "lasgd.ddp", "parent.py"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
-    assert output == "lasgd.ddp.wrapper\n"
+    assert output == "lasgd.ddp.wrappers.data_parallel\n"
 
 
 @pytest.mark.processes

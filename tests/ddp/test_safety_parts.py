@@ -9,14 +9,16 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from lasgd.ddp import equalizing, marks, modes, zero
-from lasgd.ddp.attributes import replace
-from lasgd.ddp.call_order import Position, find_conflict
-from lasgd.ddp.handshake import MAX_PROBE_BYTES, Handshake
-from lasgd.ddp.lockstep import Status
-from lasgd.ddp.norms import NormRatios
-from lasgd.ddp.shard_numbers import ShardNumbers
-from lasgd.ddp.skips import FIRST_PAUSE_STEPS, SkipWatch
+from lasgd.ddp.checks import marks
+from lasgd.ddp.checks.call_order import Position, find_conflict
+from lasgd.ddp.checks.lockstep import Status
+from lasgd.ddp.checks.norms import NormRatios
+from lasgd.ddp.checks.shard_numbers import ShardNumbers
+from lasgd.ddp.checks.skips import FIRST_PAUSE_STEPS, SkipWatch
+from lasgd.ddp.choice import equalizing
+from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.ranks.handshake import MAX_PROBE_BYTES, Handshake
+from lasgd.ddp.wrappers import modes, zero
 
 
 def test_a_missing_attribute_of_another_library_is_not_created():

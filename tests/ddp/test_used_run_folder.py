@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 
-from lasgd.ddp.monitor import Monitor
-from lasgd.ddp.recording import DdpRecorder
+from lasgd.ddp.reporting.monitor import Monitor
+from lasgd.ddp.reporting.recording import DdpRecorder
 from lasgd.records.folder.records import read_lines, read_run
 
 STORED = Path(__file__).parents[1] / "storage" / "run_folder" / "stored" / "1-late"
@@ -75,8 +75,8 @@ def test_the_folder_of_another_kind_of_run_is_left_as_it_is(tmp_path, name):
 
 def test_the_folder_and_the_trackers_are_read_as_people_type_them(tmp_path, monkeypatch):
     checked = []
-    monkeypatch.setattr("lasgd.ddp.recording.check_trackers", checked.extend)
-    monkeypatch.setattr("lasgd.ddp.recording.TrackerSink", lambda *_: mock.Mock())
+    monkeypatch.setattr("lasgd.ddp.reporting.recording.check_trackers", checked.extend)
+    monkeypatch.setattr("lasgd.ddp.reporting.recording.TrackerSink", lambda *_: mock.Mock())
     monkeypatch.setenv("LASGD_TRACKERS", "TensorBoard, wandb\r")
     assert record(f'"{tmp_path}"\r', "first") == []
     assert checked == ["tensorboard", "wandb"] and read_run(tmp_path).status == "finished"

@@ -27,10 +27,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
 
 import lasgd
-from lasgd.ddp import lockstep
-from lasgd.ddp.handshake import AllReduceCost, Handshake
-from lasgd.ddp.timing import IterationTimer, IterationTimes
-from lasgd.ddp.wrapper import TorchDDP
+from lasgd.ddp.checks import lockstep
+from lasgd.ddp.choice.timing import IterationTimer, IterationTimes
+from lasgd.ddp.ranks.handshake import AllReduceCost, Handshake
+from lasgd.ddp.wrappers.data_parallel import TorchDDP
 from lasgd.network.rendezvous.broadcast import digest
 
 RANK = int(os.environ["RANK"])
@@ -717,7 +717,7 @@ def exits():
 
 
 def coordinator():
-    return next(iter(sys.modules["lasgd.ddp.registration"]._coordinators.values()))
+    return next(iter(sys.modules["lasgd.ddp.wrappers.registration"]._coordinators.values()))
 
 
 def link_cost():

@@ -28,8 +28,8 @@ from torch import nn
 import lasgd
 import simulated_device
 from lasgd.core.model.replica import Replica
-from lasgd.ddp import engine
-from lasgd.ddp.registration import current_coordinator
+from lasgd.ddp.choice import background as engine
+from lasgd.ddp.wrappers.registration import current_coordinator
 from lasgd.network.rendezvous.broadcast import digest
 from simulated_device import collectives, memory
 
@@ -355,7 +355,7 @@ def _with_zero(module: nn.Module, library: str) -> tuple:
     torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = lambda *_: None  # as in a CUDA build
     import deepspeed
 
-    from lasgd.ddp import zero
+    from lasgd.ddp.wrappers import zero
 
     zero.install(deepspeed)
     settings = {"stage": int(library[-1]), "reduce_bucket_size": 10**5}

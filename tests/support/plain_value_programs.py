@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_map_only
 import ddp_programs
 import lasgd
 from ddp_programs import RANK, Training, mlp
-from lasgd.ddp import lockstep
+from lasgd.ddp.checks import lockstep
 from lasgd.network.rendezvous.broadcast import digest
 from sharded_programs import (
     adamw,

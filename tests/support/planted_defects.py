@@ -98,7 +98,7 @@ DEFECTS = {
         r"FAILED on rank 1 \(equal means in fp32 rounds\): the mean of round \d+ differs",
     ),
     "an overflow that is not shared": Defect(
-        "lasgd.ddp.reduction.DdpReduction._wait_overflow_shared",
+        "lasgd.ddp.choice.reduction.DdpReduction._wait_overflow_shared",
         ignore_overflow,
         r"FAILED on ranks 0, 1 \(GradScaler\): this rank has not skipped",
     ),
@@ -109,7 +109,7 @@ DEFECTS = {
         needs_device=True,
     ),
     "a fallback that leaves the replicas apart": Defect(
-        "lasgd.ddp.coordinator.wait_mean",
+        "lasgd.ddp.choice.coordinator.wait_mean",
         keep_own_weights,
         r"FAILED on ranks 0, 1 \(a fallback to exact DDP\): the replicas differ",
     ),

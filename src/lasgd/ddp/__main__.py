@@ -32,7 +32,7 @@ def main() -> None:
         os.environ.update(patching.bootstrap_variables(patching.__name__))
     try:
         _run(sys.argv[1:])
-        if registration := sys.modules.get("lasgd.ddp.registration"):
+        if registration := sys.modules.get("lasgd.ddp.wrappers.registration"):
             registration.wait_ended()
         elif os.environ.get("RANK") == "0":
             report("nothing was averaged, because this process has not used DDP over all ranks")

@@ -43,8 +43,8 @@ def _replace_ddp(torch: Any) -> None:
 
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-    from lasgd.ddp.modes import explain_step
-    from lasgd.ddp.wrapper import DistributedDataParallel
+    from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
+    from lasgd.ddp.wrappers.modes import explain_step
 
     torch.nn.parallel.DistributedDataParallel = DistributedDataParallel
     torch.nn.parallel.distributed.DistributedDataParallel = DistributedDataParallel
@@ -58,7 +58,7 @@ def _replace_fully_shard(module: Any) -> None:
     # Many programs import FSDP without using it, so the rest of lasgd is imported only by a call.
     @functools.wraps(module.fully_shard)
     def fully_shard(*args: Any, **kwargs: Any) -> Any:
-        from lasgd.ddp import fsdp
+        from lasgd.ddp.wrappers import fsdp
 
         return fsdp.fully_shard(*args, **kwargs)
 
@@ -66,6 +66,6 @@ def _replace_fully_shard(module: Any) -> None:
 
 
 def _replace_deepspeed(deepspeed: Any) -> None:
-    from lasgd.ddp import zero
+    from lasgd.ddp.wrappers import zero
 
     zero.install(deepspeed)

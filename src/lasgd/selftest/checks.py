@@ -23,8 +23,8 @@ from lasgd.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec,
 from lasgd.core.collectives.requests import AllReduceResult
 from lasgd.core.model.replica import Replica
 from lasgd.core.status.rank_counters import RankCounters
-from lasgd.ddp.registration import current_coordinator
-from lasgd.ddp.wrapper import DistributedDataParallel
+from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
+from lasgd.ddp.wrappers.registration import current_coordinator
 from lasgd.errors import LasgdError
 from lasgd.selftest.workload import Busy, Training
 from lasgd.system import devices

@@ -11,8 +11,8 @@ import psutil
 import torch
 from torch import nn
 
-from lasgd.ddp.registration import current_coordinator, wait_ended
-from lasgd.ddp.wrapper import DistributedDataParallel, TorchDDP
+from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel, TorchDDP
+from lasgd.ddp.wrappers.registration import current_coordinator, wait_ended
 from lasgd.errors import ConfigurationError, format_bytes
 from lasgd.network.messaging.protocol import Seconds
 from lasgd.selftest.reporting import Forecast, Measurement

@@ -19,11 +19,11 @@ from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
 from lasgd.core.status.rank_counters import RankCounters
 from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
-from lasgd.ddp.call_order import Position, find_conflict
-from lasgd.ddp.lockstep import Resumed, Status, find_disagreement
-from lasgd.ddp.norms import NormRatios
-from lasgd.ddp.timing import IterationTimes
-from lasgd.ddp.unlike_data import GradientComparison
+from lasgd.ddp.checks.call_order import Position, find_conflict
+from lasgd.ddp.checks.lockstep import Resumed, Status, find_disagreement
+from lasgd.ddp.checks.norms import NormRatios
+from lasgd.ddp.checks.unlike_data import GradientComparison
+from lasgd.ddp.choice.timing import IterationTimes
 from lasgd.launcher.ddp.attempts import AttemptRegistry, AttemptReport, Offer, Outcome, RunSettings
 from lasgd.network.messaging.key_value_service import RequestRejected
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION, decode, encode

@@ -1,0 +1,360 @@
+"""Limits how far a rank may run ahead, and ends the run if ranks are lost or decide differently.
+
+The leader of each node sends a status to all ranks at every pass, at every new wrapper, and at the
+end of the program. All ranks compare the same statuses at the same pass, and so reach the same
+conclusions. A watchdog thread receives the statuses, and acts if the training thread is blocked.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
+
+import torch.distributed as dist
+from msgspec import Meta
+
+from lasgd.ddp.checks.call_order import CallLog, Position, find_conflict, group_name, groups_with
+from lasgd.ddp.choice.timing import IterationTimes
+from lasgd.errors import PeerError
+from lasgd.network.messaging.messenger import KEEPALIVE_S, LinkStatus
+from lasgd.network.messaging.protocol import Count, decode, encode
+from lasgd.network.transport.peers import Peers
+from lasgd.system.output import report
+from lasgd.system.torch_distributed import group_timeout_s
+
+LEAD = 6
+"""The number of passes by which a rank may be ahead of the slowest one."""
+TICK_S = 0.25
+CONFIRM_S = 5.0
+"""How long a rank must stall before it sends its position, or appear frozen before the run fails.
+The delay is needed because the observing process may have been suspended itself."""
+SILENT_S = 10.0
+"""A rank that has not responded for this long is reported."""
+GRACE_S = 20.0
+"""The time in which the training thread must raise a failure, before the process is ended."""
+
+REMEDY = (
+    "Under averaging, weights and gradients differ slightly between ranks. All-reduce a value "
+    "before a decision depends on it, or set LASGD_DDP=exact"
+)
+_ACTIONS = {"pass": "continues to train", "wrapper": "creates a new wrapper", "end": "has ended"}
+
+
+Signs = tuple[int, Annotated[str, Meta(pattern="^[0-9a-f]{128}$")]]
+"""The index of a parameter, or -1, and the packed signs of a sample of its gradient."""
+Checksums = Sequence[tuple[int, int]]
+"""The index and the checksum of each tensor that has changed."""
+Projection = tuple[Count, Count, Annotated[str, Meta(pattern="^[0-9a-f]{1004}$")]]
+"""A pass, a number of parameters, and the projection of their gradients in bfloat16 (norms.py)."""
+T = TypeVar("T")
+
+
+class Resumed(NamedTuple):
+    """The state in which an optimizer begins its first step."""
+
+    steps: float
+    has_state: bool
+    lr: float
+
+
+class Status(NamedTuple):
+    """The message that a rank sends to the other ranks at one point of the program."""
+
+    event: Literal["pass", "wrapper", "end", "failure", "stall"]
+    problem: str = ""
+    """Why averaging cannot continue, or why the program has ended, or the message of a failure."""
+    rates: Sequence[float] = ()
+    """The sum of the learning rates of each averaged optimizer."""
+    steps: Count = 0
+    """The total steps of the averaged optimizers since averaging began."""
+    has_changed: bool = False
+    """Whether a new optimizer has stepped, or one with new parameters."""
+    resumed: Resumed | None = None
+    times: Sequence[IterationTimes] = ()
+    signs: Sequence[Signs] = ()
+    buffers: Sequence[Checksums] = ()
+    is_link_faster: bool = False
+    collectives: Count = 0
+    """The program's collectives on the default process group since averaging last began."""
+    projections: Sequence[Projection] = ()
+    position: Position | None = None
+    """Where a rank has made no progress for some time. Any rank may send that."""
+
+
+class Collator(Generic[T]):
+    """Lines up the values that all leaders send in the same order, but in different statuses.
+
+    A GPU's results reach the host after a varying number of passes.
+    """
+
+    def __init__(self, leaders: Sequence[int]):
+        self._queues = {rank: deque[T]() for rank in leaders}
+
+    def add(self, values: Mapping[int, Sequence[T]]) -> Iterator[list[T]]:
+        """Adds each leader's new values, and yields the rows that are now complete."""
+        for rank, own in values.items():
+            self._queues[rank].extend(own)
+        while all(self._queues.values()):
+            yield [queue.popleft() for queue in self._queues.values()]
+
+
+class Lockstep:
+    """Exchanges the statuses over `peers`, of which it takes ownership."""
+
+    def __init__(
+        self, peers: Peers, leaders: Sequence[int], timeout_s: float | None, calls: CallLog
+    ):
+        """A silent rank ends the run after `timeout_s`, or else the process group's timeout."""
+        self._may_differ = False  # whether the ranks have been averaged
+        self._calls = calls
+        self._default_group = group_name(dist.group.WORLD)
+        self._peers = peers
+        self._own_timeout_s = timeout_s
+        self._wait_timeout_s = group_timeout_s(dist.group.WORLD)
+        self._is_speaker = peers.rank in leaders
+        self._ranks = {contact.name: rank for rank, contact in enumerate(peers.contacts)}
+        peers.messenger.max_keepalive_s = KEEPALIVE_S
+        self._closed = threading.Event()
+        self._changed = threading.Condition()  # guards everything below
+        self._queues: dict[int, deque[Status]] = {rank: deque() for rank in leaders}
+        self._pending = 0  # the number of this rank's statuses that have not been compared
+        self._passes = 0  # the number of passes that have been compared
+        self._stalled: dict[int, Position] = {}  # the latest such position of each rank
+        self._silent: set[int] = set()
+        self._ended: set[int] = set()
+        self._reported = ""  # a problem of a rank that leads no node, which rank 0 passes on
+        self.failure = ""
+        self._has_raised = False
+        self._thread = threading.Thread(target=self._watch, name="lasgd-watchdog", daemon=True)
+        self._thread.start()
+
+    @property
+    def _timeout_s(self) -> float:
+        return self._own_timeout_s or self._wait_timeout_s
+
+    def begin_averaging(self) -> None:
+        """Notes that the ranks may decide differently from now on, and have no problem yet."""
+        with self._changed:
+            self._may_differ = True
+            self._reported = ""
+            self._calls.restart()
+
+    def allow_other_calls(self) -> None:
+        """Stops comparing the ranks' collectives, which differ by design with uneven inputs."""
+        self._may_differ = False
+
+    def send(self, status: Status) -> None:
+        """Announces that this rank has reached its next point. It does not block."""
+        with self._changed:
+            if status.event != "end":
+                # The program may have changed it.
+                self._wait_timeout_s = group_timeout_s(dist.group.WORLD)
+                self._calls.add_point()
+            if status.event == "pass" and self._reported and self._peers.rank == 0:
+                status = status._replace(problem=self._reported)
+                self._reported = ""
+            if self._peers.rank in self._queues:
+                count = self._calls.position.count(self._default_group)
+                status = status._replace(collectives=count if self._may_differ else 0)
+                self._queues[self._peers.rank].append(status)
+            if self._peers.rank in self._queues or status.event == "end" or status.problem:
+                self._publish(status)
+            self._pending += 1
+
+    def wait_compared(self, lead: int, timeout_s: float | None = None) -> list[dict[int, Status]]:
+        """Waits until this rank is ahead by at most `lead` statuses. Raises PeerError.
+
+        Returns the leaders' statuses at each point that this call has compared. With a `timeout_s`,
+        it also returns when a rank has exited or takes that long for one status.
+        """
+        compared = []
+        with self._changed:
+            while self._pending > lead and not self.failure:
+                self._changed.wait_for(
+                    lambda: all(self._queues.values()) or self.failure or self._lost(),
+                    timeout_s or self._wait_timeout_s,
+                )
+                if all(self._queues.values()):
+                    statuses = {rank: queue.popleft() for rank, queue in self._queues.items()}
+                    compared.append(statuses)
+                    self._pending -= 1
+                    self._fail(find_disagreement(statuses, self._passes))
+                    self._passes += statuses[0].event == "pass"
+                elif timeout_s is None:
+                    self._fail(self._lost() or self._late())
+                else:
+                    break
+            # At the end, a failure that the program has seen already is not repeated.
+            if self.failure and not (self._has_raised and timeout_s):
+                self._has_raised = True
+                raise PeerError(self.failure)
+        return compared
+
+    def close(self) -> None:
+        """Disconnects, and reports any lost rank, which may be why the program has failed."""
+        self._closed.set()
+        self._peers.leave()
+        self._thread.join(CONFIRM_S)
+        if not self.failure and (problem := self._lost()):
+            report(problem)
+
+    def _publish(self, status: Status) -> None:
+        for rank in self._peers.others:
+            self._peers.messenger.send(self._peers.contacts[rank].name, "s", "", encode(status))
+
+    def _fail(self, problem: str) -> None:
+        """Ends the run on all ranks, if there is a `problem` and it is the first."""
+        if problem and not self.failure:
+            self.failure = problem
+            self._publish(Status("failure", problem))
+            self._peers.abort()
+
+    def _lost(self) -> str:
+        for rank, link in self._peers.links().items():
+            is_awaited = self._pending and rank in self._queues and not self._queues[rank]
+            if is_awaited and link.has_exited:
+                return (
+                    f"rank {rank} was killed or has crashed. As under DDP, the run needs all "
+                    "ranks. See the log of that rank, and resume from the program's checkpoint"
+                )
+        return ""
+
+    def _late(self) -> str:
+        rank = next(rank for rank, queue in self._queues.items() if not queue)
+        return (
+            f"rank {rank} has not reached its next backward pass within the process group's "
+            f"timeout of {self._wait_timeout_s:g} s. See the log of that rank"
+        )
+
+    # The watchdog thread
+
+    def _watch(self) -> None:
+        suspicious_s = awake_s = 0.0
+        tick_s = moved_s = time.perf_counter()
+        position = self._calls.position
+        while not self._closed.is_set() and not self.failure:
+            message = self._peers.messenger.wait_receive("s", "", TICK_S)
+            links = self._peers.links() if self._silent or not message else {}
+            previous_s, tick_s = tick_s, time.perf_counter()
+            if tick_s - previous_s > SILENT_S / 4:
+                # This process was suspended itself, and has not heard the other ranks again yet.
+                awake_s = tick_s + CONFIRM_S
+            with self._changed:
+                if message is not None:
+                    self._receive(self._ranks[message.source], bytes(message))
+                problem = self._find_frozen(links if tick_s > awake_s else {})
+                suspicious_s = suspicious_s + TICK_S if problem and not message else 0.0
+                if suspicious_s > CONFIRM_S:
+                    self._fail(problem)
+                if self._calls.position is not position:
+                    position = self._calls.position
+                    moved_s = tick_s
+                if self._may_differ:
+                    self._compare_position(position, is_stalled=tick_s - moved_s > CONFIRM_S)
+                self._changed.notify_all()
+        if not self._closed.wait(GRACE_S) and not self._has_raised:
+            report(self.failure)
+            os._exit(1)  # nothing else interrupts a collective of the program
+
+    def _receive(self, rank: int, payload: bytes) -> None:
+        try:
+            status = decode(payload, f"rank {rank}", "its status", schema=Status)
+        except PeerError as error:
+            status = Status("failure", str(error))
+        if status.event == "end":
+            self._ended.add(rank)
+        if status.event == "failure":
+            self._fail(status.problem)
+        elif status.event == "stall":
+            if status.position:
+                self._stalled[rank] = status.position
+        elif rank in self._queues:
+            self._queues[rank].append(status)
+        elif status.event == "pass":  # every rank of a sharded model has its own rounds
+            self._reported = status.problem
+
+    def _find_frozen(self, links: Mapping[int, LinkStatus]) -> str:
+        for rank, link in links.items():
+            if link.has_exited or rank in self._ended:
+                continue
+            if link.silent_s > self._timeout_s:
+                return (
+                    f"rank {rank} has not responded for {self._timeout_s:g} s, so it is frozen or "
+                    "cut off. Check its machine and resume from the program's checkpoint, or "
+                    "raise the process group's timeout and any LASGD_DDP_TIMEOUT_S or --timeout"
+                )
+            if link.silent_s > SILENT_S and rank not in self._silent:
+                self._silent.add(rank)
+                self._report(
+                    f"rank {rank} has not responded for {SILENT_S:g} s. It may be busy in one long "
+                    f"call, frozen or cut off. The run ends if that lasts {self._timeout_s:g} s"
+                )
+            elif link.silent_s < KEEPALIVE_S and rank in self._silent:
+                self._silent.remove(rank)
+                self._report(f"rank {rank} responds again")
+        return ""
+
+    def _report(self, message: str) -> None:
+        if self._is_speaker:
+            report(message)
+
+    def _compare_position(self, own: Position, is_stalled: bool) -> None:
+        """Ends the run if another rank waits for something that this rank has passed by."""
+        own_rank = self._peers.rank
+        if is_stalled and self._stalled.get(own_rank) is not own:
+            self._stalled[own_rank] = own
+            self._publish(Status("stall", position=own))
+        for rank, position in list(self._stalled.items()):
+            if rank == own_rank:
+                continue
+            if conflict := find_conflict({own_rank: own, rank: position}, groups_with(rank)):
+                self._fail(f"after {self._passes} backward passes, {conflict}. {REMEDY}")
+            if own.points > position.points + 2 * LEAD:  # that rank has long moved on
+                del self._stalled[rank]
+
+
+def find_disagreement(statuses: dict[int, Status], passes: int) -> str:
+    """Describes a difference between the ranks that exact DDP could not repair, or returns ""."""
+    first = statuses[0]
+    for rank, status in statuses.items():
+        if status.event != first.event:
+            for each in (first, status):
+                if each.event == "end" and each.problem:
+                    return each.problem
+            return (
+                f"after {passes} backward passes, rank 0 {_ACTIONS[first.event]}, but rank {rank} "
+                f"{_ACTIONS[status.event]}. If neither has failed or was interrupted, they have "
+                f"decided differently. {REMEDY}"
+            )
+        if first.event == "pass" and first.collectives != status.collectives:
+            return (
+                f"after {passes} backward passes, the program has called {first.collectives:,} "
+                f"collectives on rank 0, but {status.collectives:,} on rank {rank}, so they no "
+                f"longer match. {REMEDY}"
+            )
+        if first.resumed and status.resumed and _differ(first.resumed, status.resumed):
+            return (
+                f"the ranks have resumed from different checkpoints: rank 0 begins "
+                f"{_describe(first.resumed)}, but rank {rank} {_describe(status.resumed)}. Copy "
+                "the checkpoint of rank 0 to all machines, or use a shared folder"
+            )
+    return ""
+
+
+def _differ(first: Resumed, other: Resumed) -> bool:
+    # Checkpoints of the same moment may differ by skipped steps, and then in their rates too.
+    if first.steps or other.steps:
+        return abs(first.steps - other.steps) > LEAD or first.has_state != other.has_state
+    return first.has_state != other.has_state or not math.isclose(first.lr, other.lr, rel_tol=1e-6)
+
+
+def _describe(resumed: Resumed) -> str:
+    state = "with optimizer state" if resumed.has_state else "without optimizer state"
+    if resumed.steps:
+        state = f"after {resumed.steps:,.0f} steps"
+    return f"{state} at a learning rate of {resumed.lr:g}"

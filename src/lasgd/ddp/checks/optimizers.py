@@ -1,0 +1,417 @@
+"""Finds, watches and checks the optimizers of a DDP program.
+
+A DDP wrapper is never given the optimizers, so they are searched among all objects of the process.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from lasgd.core.update_rule import families
+from lasgd.ddp.checks.call_order import CallLog
+from lasgd.ddp.checks.lockstep import LEAD, Resumed, Status
+from lasgd.ddp.checks.skips import SkipWatch
+from lasgd.ddp.checks.unaveraged import ChangeWatch
+from lasgd.errors import ConfigurationError
+from lasgd.runtime.optimizer.override import has_known_step, has_torch_step
+from lasgd.runtime.optimizer.step_hooks import (
+    find_instances,
+    optimizer_parameters,
+    wrap_closure,
+)
+from lasgd.system.torch_distributed import count_collectives, count_default_collectives
+
+MAX_PASSES_PER_STEP = 256
+"""With more passes per optimizer step, the program probably updates its weights by hand."""
+
+NO_OPTIMIZER = "no torch.optim.Optimizer updates the model's parameters"
+BY_HAND = "some parameters keep changing, although no torch.optim.Optimizer updates them"
+
+
+class Check(NamedTuple):
+    """What one rank has found out about its optimizers."""
+
+    obstacle: str
+    must_wait: bool
+    """Whether only further exact steps can show if the optimizers are suitable."""
+    has_scaler: bool
+    families: str
+    family_error: str
+    parameters: int = 0
+    """A checksum of the positions of the parameters that the optimizers update."""
+
+
+class OptimizerWatch:
+    """Observes the steps of all optimizers that update the wrappers, through global hooks."""
+
+    def __init__(
+        self, parameters: Callable[[], list[Tensor]], on_step: Callable[[int], None], calls: CallLog
+    ):
+        """`on_step` receives the number of steps that the optimizer has taken."""
+        self.passes = 0
+        self.averaged: list[Optimizer] = []
+        """The optimizers that are or were averaged."""
+        self.is_averaging = False
+        self.is_in_step = False
+        """Whether one of the wrappers' optimizers is stepping, and not running its closure."""
+        self._parameters = parameters
+        self._on_step = on_step
+        self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
+        self._rates = StepRates()
+        self._collectives = CollectiveWatch(lambda: self.is_averaging, calls)
+        self._steps = 0  # of the averaged optimizers
+        self._scalers: list[torch.GradScaler] = []
+        self._skips = SkipWatch(self._has_overflowed)
+        self._stepped_pass = 0
+        self._has_changed = False
+        self._have_rates_differed = False
+        self._resumed: Resumed | None = None
+        self._unstepped: list[Tensor] = []
+        self._watch = ChangeWatch(lambda: self._unstepped, ())
+        self._changes = deque[set[int]](maxlen=3)
+        self._updated_by_hand: set[Tensor] = set()
+        # These global hooks enclose an engine's hooks, which change the learning rate too.
+        uncompiled: Any = torch.compiler.disable
+        self._hooks = (
+            register_optimizer_step_pre_hook(uncompiled(self._before_step)),
+            register_optimizer_step_post_hook(uncompiled(self._after_step)),
+        )
+
+    def close(self) -> None:
+        """Removes the hooks."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def forget_wrappers(self) -> None:
+        """Forgets which optimizers are in use, because the program has a new wrapper."""
+        for record in self._records.values():
+            record.size = -1
+            record.first_pass = record.stepped_pass = 0
+        self._skips = SkipWatch(self._has_overflowed)
+
+    def add_pass(self, is_only_wrapper: bool) -> None:
+        """Counts a backward pass. Wrappers that take turns have passes without a step by design."""
+        self.passes += 1
+        if is_only_wrapper:
+            self._skips.add_pass(self.is_averaging)
+
+    def _has_overflowed(self) -> bool:
+        # An overflow resets the count of good steps. Reading it synchronizes a GPU.
+        return any(each.state_dict().get("_growth_tracker") == 0 for each in self._scalers)
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        record = self._record(optimizer)
+        size = _count_parameters(optimizer)
+        if record.size != size:
+            record.size = size
+            record.is_wrapped = bool(select(self._parameters(), [optimizer]))
+            self._has_changed |= record.is_wrapped
+        if not record.is_wrapped:  # such as the one that ZeRO steps within a step of ours
+            return None
+        if self.passes and not self._stepped_pass:
+            steps = max((float(each.get("step", 0)) for each in _states(optimizer)), default=0.0)
+            self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
+        self._stepped_pass = record.stepped_pass = self.passes
+        record.first_pass = record.first_pass or self.passes
+        self._has_changed |= self.is_averaging and optimizer not in self.averaged
+        self._rates.before_step(optimizer)
+        self.is_in_step = True
+        args, kwargs = wrap_closure(args, kwargs, self._run_closure)
+        return self._collectives.before_step(optimizer, args, kwargs) or (args, kwargs)
+
+    def _run_closure(self, closure: Callable[[], Any]) -> Any:
+        self.is_in_step = False
+        loss = closure()
+        self.is_in_step = True
+        return loss
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        record = self._record(optimizer)
+        if record.is_wrapped:
+            self.is_in_step = False
+            self._skips.add_step(self.is_averaging)
+            self._rates.after_step()
+            self._collectives.after_step(optimizer)
+            self._steps += optimizer in self.averaged
+            record.steps += 1
+            self._on_step(record.steps)
+
+    def pop_status(self) -> Status:
+        """Returns the status of a pass, with what has happened since the previous one."""
+        problem = ""
+        if self.is_averaging:
+            self._watch_unstepped()
+            problem = self._find_problem(self.averaged)
+        rates = list(map(total_lr, self.averaged))
+        status = Status("pass", problem, rates, self._steps, self._has_changed, self._resumed)
+        self._has_changed = False
+        self._resumed = None
+        return status
+
+    def _watch_unstepped(self) -> None:
+        for changed in self._watch.add_pass():
+            # The first sample has all tensors, and a single change may be a load.
+            self._changes.append({index for index, _ in changed})
+            if len(self._changes) == self._changes.maxlen:
+                recurring = set.intersection(*self._changes)
+                self._updated_by_hand.update(self._unstepped[index] for index in recurring)
+
+    def _find_problem(self, optimizers: Sequence[Optimizer]) -> str:
+        if self.passes - self._stepped_pass > MAX_PASSES_PER_STEP:
+            return f"no optimizer has stepped in {MAX_PASSES_PER_STEP} backward passes"
+        if self._updated_by_hand and self._updated_by_hand - set(optimizer_parameters(optimizers)):
+            return BY_HAND
+        return self._skips.problem or self._collectives.find(optimizers)
+
+    def follow_rates(self, statuses: Mapping[int, Status]) -> bool:
+        """Makes all ranks use rank 0's rates once they differ. Returns whether that begins now."""
+        first = statuses[0].rates
+        # Machines may round a schedule differently.
+        are_equal = all(
+            math.isclose(own, expected, rel_tol=1e-6, abs_tol=1e-15)
+            for status in statuses.values()
+            for own, expected in zip(status.rates, first, strict=False)
+        )
+        begins = not are_equal and not self._have_rates_differed
+        self._have_rates_differed |= begins
+        if self._have_rates_differed:
+            self._rates.shared.update(zip(self.averaged, first, strict=False))
+        return begins
+
+    def check(self, is_forced: bool) -> tuple[list[Optimizer], Check]:
+        """Returns the optimizers of the wrappers, and whether they can be averaged."""
+        parameters = self._parameters()
+        # The wrappers of trainers forward `param_groups` to the real optimizer.
+        instances = find_instances((Optimizer, torch.GradScaler))
+        found = select(parameters, [each for each in instances if "param_groups" in vars(each)])
+        found = self._without_replaced(found)
+        named, family_error = _name_families(found)
+        obstacle = self._find_problem(found)
+        # Only an exact step shows whether a class of the program communicates.
+        unseen = [each for each in found if not self._record(each).stepped_pass]
+        must_wait = any(not has_known_step(each) or _overlaps(each, found) for each in unseen)
+        if not found:
+            obstacle = NO_OPTIMIZER
+        elif any(_overlaps(each, found) for each in found):
+            obstacle = "several optimizers update the same parameters"
+        elif not is_forced and not family_error:
+            obstacle = obstacle or _find_unknown(found)
+        scalers = [each for each in instances if isinstance(each, torch.GradScaler)]
+        self._scalers = [each for each in scalers if getattr(each, "_enabled", False)]
+        return found, Check(obstacle, must_wait, bool(self._scalers), named, family_error)
+
+    def _record(self, optimizer: Optimizer) -> _Record:
+        return self._records.setdefault(optimizer, _Record())
+
+    def _without_replaced(self, optimizers: list[Optimizer]) -> list[Optimizer]:
+        """Leaves out each optimizer that has not stepped since another took over its parameters."""
+        current = []
+        for optimizer in optimizers:
+            stepped_pass = self._record(optimizer).stepped_pass
+            newer = [each for each in optimizers if self._record(each).first_pass > stepped_pass]
+            if not _overlaps(optimizer, newer):
+                current.append(optimizer)
+        return current
+
+    def unshare_rates(self) -> None:
+        """Lets each optimizer step with its own learning rate, until `follow_rates` is called."""
+        self._rates.shared.clear()
+
+    def release(self) -> None:
+        """Drops the references to the optimizers and parameters of a training that has ended."""
+        self.averaged = []
+        self._unstepped = []
+        self._updated_by_hand.clear()
+        self.unshare_rates()
+
+    def begin_averaging(self, optimizers: list[Optimizer]) -> None:
+        """Notes that these optimizers are averaged from now on."""
+        self.averaged = optimizers
+        self.is_averaging = True
+        self.unshare_rates()
+        self._steps = 0
+        self._has_changed = False
+        for optimizer in optimizers:
+            record = self._record(optimizer)
+            record.size = _count_parameters(optimizer)
+            record.is_wrapped = True
+        stepped = set(optimizer_parameters(optimizers))
+        self._unstepped = [each for each in self._parameters() if each not in stepped]
+        self._watch = ChangeWatch(lambda: self._unstepped, ())
+        self._changes.clear()
+
+    def find_current(self, parameters: Sequence[Tensor]) -> list[Optimizer]:
+        """Returns the optimizers that update any of the `parameters` now."""
+        stepped = [each for each, record in self._records.items() if record.stepped_pass]
+        return self._without_replaced(select(parameters, {*self.averaged, *stepped}))
+
+
+@dataclass
+class _Record:
+    size: int = -1  # the number of parameters
+    is_wrapped: bool = False
+    steps: int = 0
+    first_pass: int = 0  # the passes before its first step, or 0
+    stepped_pass: int = 0  # and before its latest step
+
+
+class StepRates:
+    """Changes learning rates only within `step`, so schedulers and checkpoints are unaffected."""
+
+    def __init__(self) -> None:
+        self.shared = weakref.WeakKeyDictionary[Optimizer, float]()
+        """The `total_lr` with which an optimizer steps in place of its own."""
+        self._rates: list[tuple[dict[str, Any], Any]] = []
+        self._optimizer: weakref.ref[Optimizer] | None = None
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Replaces the learning rates, if the optimizer follows rank 0."""
+        if self._optimizer and self._optimizer() is optimizer:  # `super().step` runs the hooks too
+            return
+        self._optimizer = weakref.ref(optimizer)
+        factor = 1.0
+        if optimizer in self.shared and (own := total_lr(optimizer)):
+            factor = self.shared[optimizer] / own
+        for group in optimizer.param_groups:
+            if factor != 1 and group.get("lr") is not None:
+                self._rates.append((group, group["lr"]))
+                group["lr"] = group["lr"] * factor
+
+    def after_step(self) -> None:
+        """Restores the program's learning rates."""
+        self._optimizer = None
+        while self._rates:
+            group, rate = self._rates.pop()
+            group["lr"] = rate
+
+
+class CollectiveWatch:
+    """Finds the optimizers that communicate in `step`, and therefore expect equal replicas."""
+
+    def __init__(self, is_averaging: Callable[[], bool], calls: CallLog) -> None:
+        self._calls = calls
+        self._is_averaging = is_averaging
+        self._communicating = weakref.WeakSet[Optimizer]()
+        self._count = 0  # of the collectives that are not the optimizer's
+        self._is_in_step = False
+
+    def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        """Begins to count. A closure has the program's own collectives, which do not count."""
+        if has_torch_step(optimizer) or self._is_in_step:  # `super().step` runs the hooks again
+            return None
+        self._is_in_step = True
+        self._count = self._count_collectives()
+        return wrap_closure(args, kwargs, self._run_closure)
+
+    def _count_collectives(self) -> int:
+        if not self._is_averaging():
+            return count_collectives()
+        # Averaging uses the group of a node within the step, so that does not count then.
+        return count_default_collectives() + self._calls.between_machines
+
+    def _run_closure(self, closure: Callable[[], Any]) -> Any:
+        before = self._count_collectives()
+        loss = closure()
+        self._count += self._count_collectives() - before
+        return loss
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Records whether the step has run a collective."""
+        if has_torch_step(optimizer):
+            return
+        self._is_in_step = False
+        if self._count_collectives() > self._count:
+            self._communicating.add(optimizer)
+
+    def find(self, optimizers: Iterable[Optimizer]) -> str:
+        """Describes one of the `optimizers` that has communicated, or returns ""."""
+        for optimizer in optimizers:
+            if optimizer in self._communicating:
+                return f"the optimizer {type(optimizer).__name__} communicates in its step"
+        return ""
+
+
+def select(parameters: Sequence[Tensor], candidates: Iterable[Optimizer]) -> list[Optimizer]:
+    """Returns the `candidates` that update any of `parameters`, in the same order on all ranks."""
+    indices = {parameter: index for index, parameter in enumerate(parameters)}
+    found = {}
+    for optimizer in candidates:
+        if own := [indices[each] for each in optimizer_parameters([optimizer]) if each in indices]:
+            found[optimizer] = own
+    return sorted(found, key=found.__getitem__)
+
+
+def agree(checks: Sequence[Check]) -> Check:
+    """Combines the checks of all ranks. Raises ConfigurationError for wrong families."""
+    # The maximum is empty or False only if it is so on all ranks.
+    joint = Check(*map(max, zip(*checks, strict=True)))
+    if any(check.parameters != joint.parameters for check in checks):
+        return joint._replace(obstacle="the optimizers of the ranks update different parameters")
+    for rank, check in enumerate(checks):
+        if check.family_error:
+            raise ConfigurationError(f"rank {rank}: {check.family_error}")
+    for rank, check in enumerate(checks):
+        if check.families != checks[0].families:
+            raise ConfigurationError(
+                f"ranks disagree on the optimizer families: rank 0 has {checks[0].families}, and "
+                f"rank {rank} has {check.families}. Give {families.VARIABLE} and lasgd_family the "
+                "same values on all machines"
+            )
+    return joint
+
+
+def find_skipped(statuses: Mapping[int, Status]) -> str:
+    """Describes ranks that have skipped more than a few optimizer steps, or returns ""."""
+    steps = [status.steps for status in statuses.values()]
+    if max(steps) - min(steps) > LEAD:
+        return "some ranks keep skipping optimizer steps. All-reduce the condition for skipping"
+    return ""
+
+
+def total_lr(optimizer: Optimizer) -> float:
+    """Returns the sum of the learning rates, except GPU tensors, which would synchronize."""
+    rates = [group.get("lr") for group in optimizer.param_groups]
+    return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
+
+
+def _count_parameters(optimizer: Optimizer) -> int:
+    return sum(len(group["params"]) for group in optimizer.param_groups)
+
+
+def _states(optimizer: Optimizer) -> list[dict[str, Any]]:
+    return [state for state in optimizer.state.values() if isinstance(state, dict)]
+
+
+def _overlaps(optimizer: Optimizer, optimizers: Sequence[Optimizer]) -> bool:
+    others = optimizer_parameters(each for each in optimizers if each is not optimizer)
+    return not set(others).isdisjoint(optimizer_parameters([optimizer]))
+
+
+def _name_families(optimizers: Iterable[Optimizer]) -> tuple[str, str]:
+    """Returns the names of the optimizers' families, and why they are invalid or else ""."""
+    try:
+        found = list(map(families.find_family, optimizers))
+    except ConfigurationError as error:
+        return "", str(error)
+    return ", ".join(family.name if family else "none" for family in found), ""
+
+
+def _find_unknown(optimizers: Iterable[Optimizer]) -> str:
+    """Describes an optimizer that has no family, or returns ""."""
+    for optimizer in optimizers:
+        if families.find_family(optimizer) is None:
+            return families.describe_missing(optimizer)
+    return ""

@@ -1,0 +1,283 @@
+"""Makes the collectives of a program that computes with its own shards right, or stops them.
+
+The plain program divides each tensor into S shards, and here a machine divides it into k. A sum
+over ranks on several machines would therefore count each element S / k times.
+
+    a sum, a mean        each rank contributes the plain program's value of its statistics
+    a maximum, a flag    is right as it is
+    anything else        raises ConfigurationError
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch._functorch import config as functorch_config
+from torch.utils._pytree import tree_leaves
+
+from lasgd.ddp.checks import marks
+from lasgd.ddp.checks.call_order import ranks_of
+from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
+from lasgd.ddp.checks.shard_numbers import ShardNumbers
+from lasgd.ddp.interception import program_calls
+from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.interception.program_calls import Call
+from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.errors import ConfigurationError
+
+REDUCTIONS = ("allreduce", "allreduce_coalesced", "reduce")
+PEER_WAIT_S = 2.0
+"""The wait for numbers that another machine has sent before a collective which is now complete."""
+
+REMEDY = (
+    "Each machine holds one replica, so its shards are not those of the plain program. Use the "
+    "parameter's device_mesh or full_tensor(), or set LASGD_DDP=off"
+)
+SUM_OVER_ROW = (
+    "the program sums values of its data, such as a loss, over a parameter's device_mesh, which "
+    "spans only this machine. Use the default group or your own mesh, or set LASGD_DDP=off"
+)
+
+
+class OwnShards:
+    """Handles the program's collectives of marked values. A process has at most one."""
+
+    def __init__(self, coordinator: Any, row: Any, column: Any, shards: int):
+        """Takes this rank's process groups, and the plain program's number of `shards`."""
+        self._coordinator = coordinator
+        self._cluster: Cluster = coordinator.cluster
+        self._row = row
+        self._column_group = column
+        self._column = dist.get_process_group_ranks(column)
+        self._shards = shards
+        self._numbers = ShardNumbers()
+        self._sums = Counter[str]()  # the small sums so far, over the world and over the row
+        self._has_read_values = False  # of a shard, as Python numbers or as an array
+        self.is_row_a_mesh = False
+        """Whether the program can take the row for all ranks, as its parameters' `device_mesh`."""
+        self._compares = True
+        self._arrays: list[weakref.ref[Any]] = []  # of NumPy, which hold shards
+        Marked.owner = self
+        program_calls.add_handler(self._on_call)
+        replace(dist.distributed_c10d, "_object_to_tensor", self._marking_objects)
+        # This lint of custom operators makes a compiled function fail for any tensor subclass.
+        replace(functorch_config, "check_custom_op_aliasing", lambda _: False)
+
+    def close(self) -> None:
+        """Stops handling collectives, because the program has a new default process group."""
+        program_calls.remove_handler(self._on_call)
+
+    def begin_iteration(self) -> None:
+        """Forgets the numbers that the program has taken from its shards."""
+        self._numbers.clear()
+        self._arrays.clear()
+        self._has_read_values = False
+
+    def share(self, value: Any, power: float = 1.0) -> Any:
+        """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
+        ranks = self._row.size()
+        if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
+            return value * (ranks / self._shards) ** power
+        # The copies of a shard round differently, so that their shares add up. While they differ,
+        # all round up, because a single overflow must be counted.
+        offset = self._shards - 1
+        if self._coordinator.has_equal_replicas:
+            offset = self._column.index(self._cluster.rank) * ranks % self._shards
+        return (value * ranks + offset) // self._shards
+
+    def add_number(self, function: str, tensor: Marked, result: Any) -> None:
+        """Keeps the Python numbers that a function has taken from a tensor."""
+        plain_value = tensor.plain_value
+        if function in marks.SIZES:
+            if plain_value is None and not self._coordinator.is_in_step:  # optimizers keep asking
+                self._numbers.add(function, tensor.numel(), self.share(tensor.numel()))
+        elif plain_value is not None:
+            for pair in zip(tensor.flatten().tolist(), plain_value.flatten().tolist(), strict=True):
+                self._numbers.add(function, *pair)
+        else:
+            self._has_read_values = True
+            if function == "numpy":
+                self._arrays.append(weakref.ref(result))
+
+    def replace_number(self, number: float) -> float:
+        """Returns the plain program's value of an operand, such as a shard's size."""
+        return self._numbers.replace_factor(number)
+
+    def _marking_objects(self, serialize: Any) -> Any:
+        def serialize_and_mark(value: Any, *args: Any, **kwargs: Any) -> Any:
+            content, size = serialize(value, *args, **kwargs)
+            leaves = tree_leaves(value)
+            fractions = [each for each in leaves if type(each) is float and each % 1 > 0]
+            has_shards = any(isinstance(each, Marked) for each in leaves)
+            has_shards |= any(each is array() for each in leaves for array in self._arrays)
+            if has_shards or self._numbers.replace(fractions) != fractions:
+                marks.mark(content)
+            return content, size
+
+        return serialize_and_mark
+
+    def _on_call(self, call: Call) -> None:
+        if call.group is self._column_group:  # which only lasgd uses
+            return
+        tensors = [each for each in tree_leaves(call.arguments) if isinstance(each, Tensor)]
+        if call.group is not self._row and self._coordinator.calls.spans_machines(call.group):
+            is_sum = call.name in REDUCTIONS and _reduction_of(call) in ("SUM", "AVG")
+            is_gathered = "gather" in call.name
+            inputs = tree_leaves(call.arguments[1]) if is_gathered else tensors
+            if is_sum or is_gathered:
+                self._mark_numbers(inputs)
+            if is_sum:
+                self._compare_numbers(call, inputs)
+            for tensor in inputs:
+                if isinstance(tensor, Marked):
+                    self._prepare(tensor, call.name, is_sum, call.group)
+        elif call.group is not self._row and any(isinstance(each, Marked) for each in tensors):
+            self._require_rows(call.group)
+        elif call.group is self._row and call.name in REDUCTIONS and _reduction_of(call) == "SUM":
+            self._compare_rows(call, tensors[0])
+        for tensor in tree_leaves(call.arguments[:1]):
+            if isinstance(tensor, Marked):  # the result is no longer this rank's own
+                marks.unmark(tensor)
+
+    def prepare_functional(self, name: str, arguments: Sequence[Any]) -> Sequence[Any]:
+        """Returns the arguments with which a functional collective is right."""
+        tensors, *options = arguments
+        if name == "wait_tensor":
+            return arguments
+        group = options[-1]
+        if isinstance(group, str):
+            group = dist.distributed_c10d._resolve_process_group(group)  # pyright: ignore
+        if not self._coordinator.calls.spans_machines(group):
+            return arguments
+        is_reduction = name.startswith("all_reduce")
+        if not name.endswith("_"):
+            is_list = isinstance(tensors, list)
+            tensors = [each.clone() for each in tensors] if is_list else tensors.clone()
+        is_sum = is_reduction and options[0] in ("sum", "avg")
+        for tensor in tree_leaves(tensors):
+            if isinstance(tensor, Marked):
+                self._prepare(tensor, "allreduce" if is_reduction else name, is_sum, group)
+                marks.unmark(tensor)
+        return tensors, *options
+
+    def _require_rows(self, group: Any) -> None:
+        """Raises ConfigurationError if a group has only a part of a machine."""
+        ranks = set(ranks_of(group))
+        rows = [node for node in self._cluster.nodes if ranks.intersection(node)]
+        if sum(map(len, rows)) != len(ranks):
+            self._refuse("a collective over only some ranks of a machine")
+
+    def _prepare(self, tensor: Marked, name: str, is_sum: bool, group: Any) -> None:
+        """Changes a marked input so that the collective is right, or raises ConfigurationError."""
+        values = marks.unmarked(tensor).data
+        if name not in REDUCTIONS:
+            # A flag or a mean means the same for any shard, and so does one rank's own statistic.
+            is_statistic = tensor.plain_value is not None
+            if not is_statistic or not (name == "broadcast" or _are_equal(values, tensor)):
+                self._refuse(f"{name} over several machines")
+            return
+        self._require_rows(group)
+        if not is_sum:
+            return
+        if tensor.plain_value is None:
+            self._refuse("a sum that lasgd cannot trace")
+        values.copy_(tensor.plain_value)
+
+    def _mark_numbers(self, tensors: Sequence[Tensor]) -> None:
+        """Gives tensors the plain values of the numbers that were taken from shards."""
+        for tensor in tensors if self._numbers else ():
+            values = marks.unmarked(tensor).detach()
+            plain_value = tensor.plain_value if isinstance(tensor, Marked) else values
+            if plain_value is None or not _may_hold_numbers(values):
+                continue
+            own = values.flatten().tolist()
+            replaced = values.new_tensor(self._numbers.replace(own)).view_as(values)
+            is_changed = (replaced != values) & (plain_value == values)
+            if is_changed.any():
+                marks.mark(tensor, replaced.where(is_changed, plain_value))
+
+    def _compare_numbers(self, call: Call, tensors: Sequence[Tensor]) -> None:
+        """Stops a sum of numbers from shards that `_mark_numbers` has not recognized.
+
+        While the replicas are equal, such a number is equal on all machines, and a loss is not.
+        """
+        if call.group is not dist.group.WORLD or not self._coordinator.calls.is_counted():
+            return
+        self._sums["numbers"] += 1
+        tensor = tensors[0]
+        is_suspect = self._numbers.has_fractions or self._has_read_values
+        if not (is_suspect and _may_hold_numbers(tensor)):
+            return
+
+        def compare(own: list[float], other: list[float]) -> None:
+            if any(value % 1 > 0 for value in set(own) & set(other)):
+                self._refuse(
+                    "a sum of Python numbers that lasgd cannot trace. Keep them in tensors"
+                )
+
+        self._compare_with_column(call, "numbers", tensor, compare)
+
+    def _compare_rows(self, call: Call, tensor: Tensor) -> None:
+        """Stops a sum over the parameters' mesh of values that come from data, such as a loss."""
+        if not self.is_row_a_mesh or self._coordinator.is_in_step or not _may_hold_numbers(tensor):
+            return
+        self._sums["rows"] += 1
+
+        def compare(own: list[float], other: list[float]) -> None:
+            if len(own) == len(other) and not np.allclose(own, other, equal_nan=True):
+                raise ConfigurationError(f"rank {self._cluster.rank}: {SUM_OVER_ROW}")
+
+        self._compare_with_column(call, "rows", tensor, compare)
+
+    def _compare_with_column(
+        self, call: Call, kind: str, tensor: Tensor, compare: Callable[[list, list], None]
+    ) -> None:
+        """Passes this rank's values and another machine's to `compare`, if replicas are equal."""
+        if not (self._compares and self._coordinator.has_equal_replicas):
+            return
+        own = tensor.flatten().double().tolist()
+        peers = self._cluster.peers
+        position = self._column.index(peers.rank)
+        source = self._column[position - 1]
+        target = self._column[(position + 1) % len(self._column)]
+        key = str(self._sums[kind])
+        peers.messenger.send(peers.contacts[target].name, kind, key, np.array(own).tobytes())
+
+        def receive() -> None:
+            name = peers.contacts[source].name
+            message = peers.messenger.wait_receive(kind, key, PEER_WAIT_S, name)
+            self._compares = message is not None  # otherwise only this rank makes such sums
+            if message is not None:
+                content = bytes(message)
+                compare(own, np.frombuffer(content, count=len(content) // 8).tolist())
+
+        call.afterwards.append(receive)
+
+    def _refuse(self, what: str) -> NoReturn:
+        raise ConfigurationError(
+            f"rank {self._cluster.rank}: the program uses values of its local shards in {what}. "
+            f"{REMEDY}"
+        )
+
+
+def _are_equal(values: Tensor, statistic: Any) -> bool:
+    return bool(values.isclose(statistic.plain_value, rtol=0, atol=0, equal_nan=True).all())
+
+
+def _may_hold_numbers(tensor: Tensor) -> bool:
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided
+    is_number = tensor.is_floating_point() or tensor.dtype in (torch.int32, torch.int64)
+    return is_plain and is_number and tensor.numel() <= MAX_STATISTIC_ELEMENTS
+
+
+def _reduction_of(call: Call) -> str:
+    options = call.arguments[-1]
+    name = options.reduceOp.op.name if hasattr(options, "reduceOp") else "SUM"
+    return "SUM" if name == "PREMUL_SUM" else name

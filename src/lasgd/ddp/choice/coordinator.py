@@ -1,0 +1,477 @@
+"""Switches all ranks between exact DDP and averaging, at the same pass.
+
+choice.py has the states, and this module performs their transitions. A process has one coordinator
+for all its wrappers, because they share the link.
+"""
+
+from __future__ import annotations
+
+import gc
+import threading
+import time
+import weakref
+from collections.abc import Iterable, Mapping
+from typing import Any
+from zlib import crc32
+
+import torch.distributed as dist
+from torch import Tensor
+
+from lasgd.ddp.checks import optimizers
+from lasgd.ddp.checks.call_order import CallLog
+from lasgd.ddp.checks.lockstep import LEAD, Collator, Lockstep, Status
+from lasgd.ddp.checks.norms import NormRatios
+from lasgd.ddp.checks.optimizers import OptimizerWatch
+from lasgd.ddp.checks.unaveraged import sampled_checksum
+from lasgd.ddp.checks.unlike_data import GradientComparison
+from lasgd.ddp.choice.background import Engine, find_unsupported, unfrozen
+from lasgd.ddp.choice.equalizing import wait_first_state, wait_mean
+from lasgd.ddp.choice.reduction import Reduction
+from lasgd.ddp.choice.states import MIN_SHARE, Choice, Event, State
+from lasgd.ddp.choice.timing import IterationTimer, IterationTimes, Kind
+from lasgd.ddp.interception import program_calls
+from lasgd.ddp.interception.first_replica import save_first_replica
+from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.ddp.reporting.monitor import Monitor
+from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.protocol import Count, Seconds
+from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
+from lasgd.runtime.workers import CAPTURED_STEP
+from lasgd.system.devices import is_capturing
+from lasgd.system.user_input import read_variable
+
+FIRST_PASSES = 3
+"""In the first passes of a training, no rank may lead, so that all decide without a delay."""
+SETTLED_PASSES = 24
+"""A training that has been exact for this many passes says so."""
+COMPARED_PASSES = 64
+"""After a return to exact steps, the replicas of a DDP wrapper are compared this often."""
+ALIKE_WINDOWS = 16
+"""After unlike data, the gradients must look alike for this many windows."""
+END_WAIT_S = 2.0
+"""A rank that has ended waits for a slower rank as long as that rank makes a pass this often."""
+
+OPPOSED = "the gradients of the ranks keep differing in the same direction"
+UNLIKE_DATA = (
+    "the ranks have unlike data, since their gradients differ even with equal weights. Shuffle the "
+    "data across the ranks to average"
+)
+NO_EVIDENCE = (
+    "the ranks have no dense gradient in common, so unlike data could not be detected. If the data "
+    "is shuffled across the ranks, set LASGD_DDP=averaging"
+)
+OTHER_RATES = (
+    "the learning rates of the ranks have come to differ, so all ranks now use that of rank 0"
+)
+BYPASSED = (
+    "training without LASGD, because the optimizer steps without a backward pass through the DDP "
+    "wrapper. Unless the program reduces its gradients itself, each rank trains its own model"
+)
+BYPASSED_STEPS = 3
+"""The optimizer steps without a pass after which BYPASSED is printed. A program may take fewer
+steps before training, only to create the optimizer's state."""
+_EQUALIZED = "from the mean weights, with the first machine's optimizer state"
+
+
+class Coordinator:
+    """Owns the connections, the choice and the engine. Only the training thread calls it."""
+
+    def __init__(self, cluster: Cluster, timeout_s: float | None):
+        self.cluster = cluster
+        self.monitor = Monitor(cluster.nodes, cluster.is_first_on_machine)
+        self.timer: IterationTimer | None = None
+        self.gradients: GradientComparison | None = None
+        self.has_scaler = False
+        """Whether the program has a GradScaler on any rank."""
+        self._say = self.monitor.say
+        self.calls = CallLog(next(node for node in cluster.nodes if cluster.rank in node))
+        program_calls.add_handler(self.calls.add_call)
+        self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s, self.calls)
+        self._norms: NormRatios | None = None
+        self._choice = Choice()
+        self._times = Collator[IterationTimes](cluster.leaders)
+        self._kind: Kind = "exact"  # of the current iteration
+        self._passes = 0  # of the current training
+        self._cost_s = 0.0  # that averaging is expected to add to an iteration
+        self._earlier_saved_s = 0.0  # before the latest trial
+        self._has_new_pass = False
+        self._has_explained = False
+        self._reductions: list[Reduction] = []  # the wrappers of the current training
+        self._engine: Engine | None = None
+        self._optimizers = OptimizerWatch(lambda: self._parameters, self._on_step, self.calls)
+        self._recorder: Any = None
+
+    # Wrappers
+
+    def wait_wrapper(self) -> None:
+        """Waits until all nodes create a wrapper. Raises PeerError if a node does not."""
+        self._wait_reached(Status("wrapper"))
+
+    def _wait_reached(self, status: Status, timeout_s: float | None = None) -> None:
+        self._lockstep.send(status)
+        try:
+            self._wait_flushed(timeout_s)
+        finally:
+            self._move(Event.CHANGE)
+
+    def add(self, wrapper: Any, reduction: Reduction) -> None:
+        """Adds a wrapper to the training that is about to begin."""
+        if self._passes:
+            self._passes = 0
+            self._reductions = []
+        self._optimizers.forget_wrappers()
+        self._reductions.append(reduction)
+        weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
+
+    def _remove(self, reference: weakref.ref[Reduction]) -> None:
+        """Releases the memory of a wrapper that has been deleted."""
+        if reduction := reference():
+            reduction.remove_hooks()
+            self._reductions = [each for each in self._reductions if each is not reduction]
+        # The garbage collector may also call this on one of the threads that would be joined.
+        if not self._reductions and not threading.current_thread().name.startswith("lasgd"):
+            self._stop_engine()
+            self._optimizers.release()
+            self.gradients = None
+
+    def allow_uneven_inputs(self) -> None:
+        """Makes the run exact, and stops comparing the passes of the ranks."""
+        self._move(Event.NEVER, "the program uses join() for uneven inputs")
+
+    def allow_capture(self) -> None:
+        """Makes the run exact. Raises ConfigurationError if it has been averaged already."""
+        # Replicas cannot be made equal during a capture, which only records operations.
+        if self._engine or self._choice.fallbacks:
+            raise ConfigurationError(f"rank {self.cluster.rank}: {CAPTURED_STEP}")
+        self._move(Event.NEVER, "the program captures its training step in a CUDA graph")
+
+    @property
+    def _parameters(self) -> list[Tensor]:
+        return [parameter for each in self._reductions for parameter in each.parameters]
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether an optimizer is updating a wrapper's parameters."""
+        return self._optimizers.is_in_step
+
+    @property
+    def has_equal_replicas(self) -> bool:
+        """Whether no wrapper of the current training takes local steps, or has yet to recover."""
+        return not any(each.is_averaged or each.has_drifted for each in self._reductions)
+
+    def has_gradient_among(self, tensors: Iterable[Tensor]) -> bool:
+        """Returns whether any of the tensors is the gradient of a wrapper's parameter."""
+        ids = set(map(id, tensors))
+        return any(id(each.grad) in ids for one in self._reductions for each in one.parameters)
+
+    def read_norm_ratio(self, parameters: int, gradients: Iterable[Tensor]) -> float:
+        """Returns the factor by which the norm of these gradients would be smaller under DDP."""
+        return self._norms.read(parameters, gradients) if self._norms else 1.0
+
+    # Passes and steps
+
+    def begin_forward(self, reduction: Reduction) -> None:
+        """Starts the clocks and the recording, at the first forward pass with gradients."""
+        if self.timer is not None:
+            return
+        if self.cluster.rank == 0 and (folder := read_variable("LASGD_RUN")):
+            from lasgd.ddp.reporting.recording import DdpRecorder  # pydantic is slow to import
+
+            model = reduction.module.__class__.__name__
+            self._recorder = DdpRecorder(folder, self.monitor, model, dist.get_world_size())
+        self.timer = IterationTimer(reduction.device)
+        self.monitor.start_clock()
+
+    def wait_pass(self, reduction: Reduction, timer: IterationTimer) -> None:
+        """Compares the ranks at a pass, and switches between exact DDP and averaging if needed.
+
+        Collective, but while averaging, a rank may be up to LEAD passes ahead. Raises PeerError.
+        """
+        times = self._end_iteration(timer) if timer.begins_iteration(id(reduction)) else []
+        self._passes += 1
+        self._has_new_pass = True
+        trained = [each for each in self._reductions if each.first_forward_s is not None]
+        self._optimizers.add_pass(is_only_wrapper=len(trained) == 1)
+        if self._choice.state is State.FIXED:
+            return
+
+        # While they are exact, the ranks wait for each other in the all-reduce anyway.
+        lead = LEAD if self._engine else timer.wrapper_count
+        if self._passes <= FIRST_PASSES:
+            lead = 0
+        self._lockstep.send(self._status(times, reduction))
+        with timer.waiting():
+            compared = self._lockstep.wait_compared(lead)
+        for statuses in compared:
+            self._add_times(statuses)
+            self._wait_followed(statuses, reduction)
+        if reduction not in self._reductions:  # it is trained along with a newer wrapper
+            self._reductions.append(reduction)
+            self._move(Event.CHANGE)
+        self._wait_chosen(reduction)
+
+    def _end_iteration(self, timer: IterationTimer) -> list[IterationTimes]:
+        """Returns the times of the iterations that are known by now, and begins the next."""
+        times = timer.end_iteration(self._kind)
+        self.monitor.totals.waited_s += sum(each.wait_s for each in times)
+        if self._engine:
+            self.monitor.add_saving(self._choice.wait_s, self._cost_s)
+        self._kind = "averaged" if self._engine else "exact"
+        return times
+
+    def _on_step(self, steps: int) -> None:
+        """Counts a step of an optimizer that has now taken `steps`."""
+        if self._reductions and is_capturing(self._reductions[0].device):
+            self.allow_capture()
+        elif self._has_new_pass:
+            self._has_new_pass = False
+            self.monitor.add_step()
+            if self.gradients:
+                self.gradients.add_step(self._engine is not None)
+        elif steps == BYPASSED_STEPS and not self._passes:
+            self._say(BYPASSED)
+
+    def _status(self, times: list[IterationTimes], reduction: Reduction) -> Status:
+        status = self._optimizers.pop_status()._replace(times=times)
+        if reduction.mode == "exact":
+            status = status._replace(resumed=None)
+        if self.gradients:
+            status = status._replace(signs=self.gradients.pop())
+        if self._engine and reduction.grid:  # its adapter may find an obstacle at any time
+            status = status._replace(problem=status.problem or reduction.find_obstacle())
+        if self._norms:
+            status = status._replace(projections=self._norms.pop())
+        return self._engine.add_pass(status) if self._engine else status
+
+    def _add_times(self, statuses: Mapping[int, Status]) -> None:
+        for times in self._times.add({rank: each.times for rank, each in statuses.items()}):
+            self._choice.add_iteration(times, self._cost_s)
+            if times[0].kind != "switch":
+                self.monitor.add_times(times)
+
+    def _wait_flushed(self, timeout_s: float | None = None) -> None:
+        """Waits for all statuses so far, of which only the times concern a new engine."""
+        for statuses in self._lockstep.wait_compared(0, timeout_s):
+            self._add_times(statuses)
+
+    def _wait_followed(self, statuses: Mapping[int, Status], reduction: Reduction) -> None:
+        """Reacts to what the nodes have reported at one pass."""
+        if self._optimizers.follow_rates(statuses):
+            self._say(OTHER_RATES)
+        if any(status.has_changed for status in statuses.values()):
+            self._move(Event.CHANGE)
+        if self._engine:
+            problem = max(status.problem for status in statuses.values())
+            problem = problem or optimizers.find_skipped(statuses)
+            if problem:
+                self._move(Event.OBSTACLE, problem)
+            else:
+                self._engine.share_buffers(statuses)
+        if self._engine and any(status.is_link_faster for status in statuses.values()):
+            self._wait_link_measured(reduction)
+        if self._norms:
+            self._norms.compare(statuses)
+        if self.gradients:
+            self._compare_gradients(self.gradients, statuses, reduction.mode)
+
+    def _wait_link_measured(self, reduction: Reduction) -> None:
+        assert self._engine is not None
+        before_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
+        # The rounds compete with this measurement, so a lower result says nothing about the link.
+        measured = reduction.handshake.wait_cost()
+        self.cluster.cost = max(self.cluster.cost, measured, key=lambda cost: cost.bytes_per_s)
+        self._engine.link_share.update()
+        self._choice.wait_s *= self.cluster.cost.duration_s(reduction.gradient_bytes) / before_s
+        is_useless = self._choice.wait_s < MIN_SHARE / 2 * self.monitor.totals.step_s
+        if reduction.mode == "auto" and all(self.cluster.wait_gathered("a vote", is_useless, bool)):
+            self._move(Event.NO_FASTER, "the link has become fast enough")
+
+    def _compare_gradients(
+        self, gradients: GradientComparison, statuses: Mapping[int, Status], mode: str
+    ) -> None:
+        gradients.compare(statuses)
+        if not self._engine:
+            if gradients.is_unlike:
+                self._say(UNLIKE_DATA)
+            elif gradients.alike_windows >= ALIKE_WINDOWS * self._choice.fallbacks:
+                self._move(Event.ALIKE)
+        elif gradients.lacks_evidence:
+            self.gradients = None
+            if mode != "averaging":
+                self._move(Event.NEVER, NO_EVIDENCE)
+        elif gradients.is_unlike and mode == "averaging":
+            self._say(f"the result may be worse than DDP's, because {OPPOSED}")
+            self.gradients = None
+        elif gradients.is_unlike:
+            # The replicas may be the cause, if the loss spans all ranks. Exact steps will tell.
+            gradients.restart_test()
+            self._move(Event.UNLIKE, OPPOSED)
+
+    # Switching
+
+    def _move(self, event: Event, reason: str = "") -> None:
+        """Changes the state, and ends the averaging if the new state has none."""
+        self._choice.move(event)
+        if reason and self._engine:
+            self._say(f"continuing as exact {self.monitor.baseline} {_EQUALIZED}, because {reason}")
+        elif reason and not self._choice.fallbacks:  # a fallback has given its reason already
+            self._say_exact(reason)
+        self._has_explained |= bool(reason)
+        if event is Event.NEVER:  # the ranks no longer exchange their learning rates
+            self._optimizers.unshare_rates()
+            self._lockstep.allow_other_calls()
+        if not self._choice.is_averaging:
+            self._stop_engine()
+            if self._choice.state is not State.UNLIKE_DATA:
+                self.gradients = None
+
+    def _say_exact(self, reason: str) -> None:
+        self._say(f"using exact {self.monitor.baseline}, because {reason}")
+
+    def _wait_chosen(self, reduction: Reduction) -> None:
+        is_forced = reduction.mode == "averaging"
+        never = ""
+        if self._passes <= SETTLED_PASSES and not self._engine:
+            never = reduction.find_obstacle()
+            if self.cluster.is_one_machine and not is_forced:
+                never = never or "all ranks are on one machine"
+        if reduction.first_forward_s:
+            self._wait_estimated(time.perf_counter() - reduction.first_forward_s)
+            reduction.first_forward_s = 0.0
+
+        if never:
+            self._say_exact(never)
+        elif event := self._choice.next_event(is_forced):
+            reason = ""
+            if event is Event.NO_FASTER:
+                reason = "averaged steps were no faster"
+                self.monitor.totals.saved_s = self._earlier_saved_s  # the trial has saved nothing
+            self._move(event, reason)
+        if self._choice.state is State.CHECKING:
+            self._kind = "switch"
+            with unfrozen(self._reductions):
+                self._wait_checked(reduction)
+        if self._passes == SETTLED_PASSES and not self._engine:
+            self._wait_settled(reduction, never)
+        elif self._choice.fallbacks and self._passes % COMPARED_PASSES == 0 and not self._engine:
+            self._wait_replicas_compared(reduction)
+
+    def _wait_estimated(self, forward_s: float) -> None:
+        """Estimates the all-reduces and the cost of averaging, at the first pass of a wrapper."""
+        if not self._engine:
+            self._wait_flushed()
+            self._move(Event.FIRST_PASS)
+        used = [each for each in self._reductions if each.first_forward_s is not None]
+        n_bytes = sum(each.gradient_bytes for each in used)
+        # The ranks must agree, although their devices and their garbage collectors may not.
+        own = forward_s, n_bytes, sum(each.averaging_cost_s for each in used)
+        rows = self.cluster.wait_gathered("a first pass", own, tuple[Seconds, Count, Seconds])
+        forward_s, n_bytes, self._cost_s = map(max, zip(*rows, strict=True))
+        self._choice.add_estimate(self.cluster.cost.duration_s(n_bytes), forward_s + self._cost_s)
+
+    def _wait_settled(self, reduction: Reduction, never: str) -> None:
+        """Explains a training that has not begun to average, and checks its replicas."""
+        if never:
+            self._move(Event.NEVER)
+        elif not self._has_explained:
+            reason = "averaging would save little so far"
+            self._say_exact(". ".join([reason, *self.cluster.describe_limit()]))
+        self._wait_replicas_compared(reduction)
+
+    def _wait_replicas_compared(self, reduction: Reduction) -> None:
+        """Makes the weights equal if the ranks have loaded their own replicas. Collective."""
+        # Exact DDP would keep them different. A program that asks for exact DDP or has its own hook
+        # may want that. Sharded models have a check of their own (shard_check.py).
+        is_exempt = reduction.grid or reduction.find_obstacle() or not self.has_equal_replicas
+        own = 0 if is_exempt else sampled_checksum(reduction.parameters)
+        if len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1:
+            self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
+            for each in self._reductions:
+                self._wait_equal_replicas(each)
+
+    def _wait_checked(self, reduction: Reduction) -> None:
+        """Begins to average, unless the program is unsuitable on some rank."""
+        self._wait_flushed()
+        is_forced = reduction.mode == "averaging"
+        found, check = self._optimizers.check(is_forced)
+        # A wrapper without an optimizer, such as a teacher, stays as it is.
+        trained = [each for each in self._reductions if optimizers.select(each.parameters, found)]
+        if trained:
+            obstacle = max(each.find_obstacle() for each in trained)
+            obstacle = obstacle or find_unsupported(trained, found)
+            stepped = set(optimizer_parameters(found))
+            positions = bytes(each in stepped for one in trained for each in one.parameters)
+            check = check._replace(obstacle=obstacle or check.obstacle, parameters=crc32(positions))
+        check = optimizers.agree(self.cluster.wait_gathered("the program", check, type(check)))
+        must_wait = check.must_wait and self._passes < SETTLED_PASSES
+        if check.obstacle or must_wait:
+            # A sharded model is added at its first pass, so before a step some may be missing.
+            is_early = reduction.grid and not self.monitor.totals.steps
+            self._move(Event.OBSTACLE, "" if must_wait or is_early else check.obstacle)
+            return
+
+        reason = self.monitor.describe_wait(self._choice.wait_s)
+        if is_forced:
+            reason = 'the mode is "averaging"'
+        if self._passes > SETTLED_PASSES:  # the link may have changed
+            self.cluster.cost = reduction.handshake.wait_cost()
+        for each in trained:
+            each.is_averaged = True
+        self.has_scaler = check.has_scaler
+        self._earlier_saved_s = self.monitor.totals.saved_s
+        self._optimizers.begin_averaging(found)
+        self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say, reason)
+        compared = [parameter for each in trained for parameter in each.compared]
+        self.gradients = GradientComparison(compared or self._engine.averaged, self.cluster.leaders)
+        leaders = self.cluster.leaders
+        self._norms = NormRatios(leaders, is_leader=self.cluster.rank in leaders)
+        self._lockstep.begin_averaging()
+        save_first_replica()
+        self._move(Event.SUITABLE)
+        self._has_explained = True
+
+    def wait_equalized(self, reduction: Reduction) -> None:
+        """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""
+        self._kind = "switch"
+        reduction.has_drifted = False
+        self._wait_equal_replicas(reduction)
+
+    def _wait_equal_replicas(self, reduction: Reduction) -> None:
+        wait_mean(reduction.parameters, reduction.grid)
+        for optimizer in self._optimizers.find_current(reduction.parameters):
+            wait_first_state(optimizer, self.cluster, reduction.grid)
+
+    def _stop_engine(self) -> None:
+        engine, self._engine = self._engine, None
+        self.monitor.engine = self._norms = None
+        self._optimizers.is_averaging = False
+        if engine:
+            self._kind = "switch"
+            self.monitor.totals.sent_bytes += engine.sent_bytes
+            engine.close()
+            # Its parts refer to each other, and exact DDP or the next engine may need their memory.
+            del engine
+            gc.collect()
+        for reduction in self._reductions:
+            reduction.is_averaged = False
+
+    def wait_closed(self, failure: str) -> None:
+        """Ends the run, and prints its summary. `failure` says why the program has ended early.
+
+        Raises PeerError.
+        """
+        self._optimizers.close()
+        program_calls.remove_handler(self.calls.add_call)
+        if self._recorder:
+            self._recorder.stop_logging()  # while the statistics are still those of the training
+        try:
+            self._wait_reached(Status("end", failure), END_WAIT_S)
+        finally:
+            self._choice.move(Event.NEVER)
+            self._lockstep.close()
+            if self.monitor.totals.steps:
+                self._say(self.monitor.describe_run())
+            if self._recorder:
+                failure = self._lockstep.failure or failure
+                status = "interrupted" if "Ctrl-C" in failure else "failed"
+                self._recorder.write_result(status if failure else "finished", failure)

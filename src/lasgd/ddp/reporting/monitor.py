@@ -1,0 +1,172 @@
+"""Collects the statistics of a DDP run, and describes them to the user."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from lasgd.ddp.choice.background import Engine
+from lasgd.ddp.choice.timing import IterationTimes
+from lasgd.errors import format_count
+from lasgd.system.output import format_duration, report
+
+REPORT_INTERVAL_S = 300.0
+RECENT_STEPS = 20
+MIN_SLOWDOWN = 0.1
+MIN_STANDARD_ERRORS = 4
+"""A rank is called slow if it takes this share longer than the others, and chance cannot explain
+that."""
+
+
+@dataclass
+class DdpStats:
+    """The statistics of one rank of a DDP program. docs/how-to/ddp.md explains them."""
+
+    is_averaging: int = 0
+    steps: int = 0
+    averaged_steps: int = 0
+    elapsed_s: float = 0.0
+    step_s: float = 0.0
+    waited_s: float = 0.0
+    saved_s: float = 0.0
+    staleness_steps: float = 0.0
+    wire_bits: float = 32.0
+    sent_bytes: int = 0
+    distance: float = 0.0
+    summary: str = ""
+    """The same in words."""
+    ranks: list[dict] = field(default_factory=list)
+    """The seconds for which each node has computed and waited."""
+
+    @property
+    def samples(self) -> int:
+        """The x-axis of the trackers. A wrapper does not know the batches, so it counts steps."""
+        return self.steps
+
+    def flat(self) -> dict[str, float]:
+        """Returns the numbers by keys like `lasgd/step_s`."""
+        values = vars(self).items()
+        return {f"lasgd/{name}": value for name, value in values if isinstance(value, int | float)}
+
+
+class Monitor:
+    """The training thread adds events, and any thread may call `stats`."""
+
+    def __init__(self, nodes: Sequence[Sequence[int]], is_speaker: bool):
+        """Only a process that `is_speaker` prints."""
+        self.totals = DdpStats()
+        self.engine: Engine | None = None
+        self.is_sharded = False
+        """Whether lasgd has sharded a model within each machine."""
+        self.notes: list[str] = []
+        """The lines that have been printed, except the periodic lines."""
+        self._nodes = nodes
+        self._is_speaker = is_speaker
+        self._begin_s = self._reported_s = 0.0
+        self._recent_s: deque[float] = deque(maxlen=RECENT_STEPS + 1)
+        self._iterations = self._averaged_iterations = 0
+        self._wait_s = 0.0  # the mean wait of DDP in the iterations that were averaged
+        self._ranks = [{"rank": node[0], "computed_s": 0.0, "waited_s": 0.0} for node in nodes]
+        self._squares = [0.0] * len(nodes)  # of each node's excess over the others per iteration
+
+    @property
+    def baseline(self) -> str:
+        """The name of the exact training that averaging replaces."""
+        return "hybrid sharding" if self.is_sharded else "DDP"
+
+    def describe_wait(self, wait_s: float) -> str:
+        """Says that an exact iteration waits for `wait_s`."""
+        return f"{self.baseline} waits about {format_duration(wait_s)} in each iteration"
+
+    def say(self, message: str) -> None:
+        """Prints a line, unless it is the previous one."""
+        if self._is_speaker and [message] != self.notes[-1:]:
+            self.notes.append(message)
+            report(message)
+
+    def start_clock(self) -> None:
+        """Marks the first forward pass."""
+        self._begin_s = self._reported_s = time.perf_counter()
+        self._recent_s.append(self._begin_s)
+
+    def add_times(self, times: Sequence[IterationTimes]) -> None:
+        """Adds one iteration of all nodes."""
+        computed_s = [each.duration_s - each.wait_s for each in times]
+        total_s = sum(computed_s)
+        self._iterations += 1
+        for index, own_s in enumerate(computed_s):
+            self._ranks[index]["computed_s"] += own_s
+            self._ranks[index]["waited_s"] += times[index].wait_s
+            self._squares[index] += (own_s - (total_s - own_s) / (len(times) - 1)) ** 2
+
+    def add_saving(self, wait_s: float, cost_s: float) -> None:
+        """Counts an averaged iteration, which has cost `cost_s` in place of DDP's `wait_s`."""
+        self._averaged_iterations += 1
+        self._wait_s += (wait_s - self._wait_s) / self._averaged_iterations
+        self.totals.saved_s += max(0.0, wait_s - cost_s)
+
+    def add_step(self) -> None:
+        """Counts a step, and prints the statistics if that is due."""
+        now_s = time.perf_counter()
+        self._recent_s.append(now_s)
+        totals = self.totals
+        totals.steps += 1
+        totals.averaged_steps += self.engine is not None
+        totals.elapsed_s = now_s - self._begin_s
+        totals.step_s = (now_s - self._recent_s[0]) / (len(self._recent_s) - 1)
+        if self._is_speaker and now_s - self._reported_s > REPORT_INTERVAL_S:
+            self._reported_s = now_s
+            report(self.stats().summary)
+
+    def stats(self) -> DdpStats:
+        """Returns the current statistics, without communicating or synchronizing."""
+        stats = replace(self.totals, ranks=self._ranks)
+        state = f"exact {self.baseline}"
+        if engine := self.engine:
+            stats.is_averaging = 1
+            wire, stats.wire_bits, stats.staleness_steps, stats.distance = engine.describe_rounds()
+            stats.sent_bytes += engine.sent_bytes
+            state = (
+                f"averaging in {wire} with a staleness of {stats.staleness_steps:.1f} steps, "
+                f"{stats.distance:.3g} from the mean, {stats.sent_bytes / 1e6:,.1f} MB sent"
+            )
+        stats.summary = (
+            f"step {stats.steps:,} after {format_duration(stats.elapsed_s)}: "
+            f"{format_duration(stats.step_s)} per step, waited {format_duration(stats.waited_s)}, "
+            f"saved about {format_duration(stats.saved_s)}; {state}"
+        )
+        return stats
+
+    def describe_run(self) -> str:
+        """Returns the last line."""
+        totals = self.totals
+        line = f"{format_count(totals.steps, 'step')} took {format_duration(totals.elapsed_s)}"
+        if totals.saved_s:
+            line += (
+                f" instead of about {format_duration(totals.elapsed_s + totals.saved_s)}, because "
+                f"{self.describe_wait(self._wait_s)}"
+            )
+        if totals.averaged_steps:
+            line += f". {totals.averaged_steps:,} were averaged in the background."
+        else:
+            line += f". All were exact, and waited {format_duration(totals.waited_s)} in total."
+        return line + self._describe_slowest()
+
+    def _describe_slowest(self) -> str:
+        computed_s = [rank["computed_s"] for rank in self._ranks]
+        index = computed_s.index(max(computed_s))
+        own_s = computed_s.pop(index)
+        excess_s = own_s - statistics.fmean(computed_s)
+        # The root of the squares bounds the noise of the sum, even if one pause dominates it.
+        is_certain = excess_s > MIN_STANDARD_ERRORS * math.sqrt(self._squares[index])
+        if not is_certain or excess_s < MIN_SLOWDOWN * own_s:
+            return ""
+        leader, *followers = self._nodes[index]
+        return (
+            f" {'The machine of rank' if followers else 'Rank'} {leader} was slower than the "
+            f"others, by {format_duration(excess_s / self._iterations)} per iteration."
+        )

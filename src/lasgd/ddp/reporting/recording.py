@@ -1,0 +1,82 @@
+"""Records a DDP run in the folder LASGD_RUN, and logs it to the trackers in LASGD_TRACKERS."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+from typing import Any
+
+from lasgd.core.status.rank_counters import RankCounters
+from lasgd.ddp.reporting.monitor import Monitor
+from lasgd.errors import LasgdError
+from lasgd.records.folder.records import RunRecord, Status, environment, write_run
+from lasgd.records.folder.reuse import set_aside_earlier_run
+from lasgd.records.metrics_logger import MetricsLogger
+from lasgd.records.trackers import TrackerSink, check_trackers
+from lasgd.storage.recording.recorder import ProgressRecorder
+from lasgd.system.user_input import split_choices, trim
+
+
+class DdpRecorder(ProgressRecorder):
+    """Writes the statistics of rank 0 once a second, on a background thread.
+
+    It never raises an error. The first problem causes a warning.
+    """
+
+    def __init__(self, folder: str, monitor: Monitor, model: str, world_size: int):
+        super().__init__(os.path.expanduser(trim(folder)))
+        self._monitor = monitor
+        self._notes = monitor.notes
+        self._world_size = world_size
+        self._has_warned = False
+        self._logger: MetricsLogger | None = None
+        settings = {"algorithm": "lasgd", "model": model, "axis": "steps"}
+        stats: Any = monitor.stats
+        logger = MetricsLogger(RankCounters(1), stats, int, self._warn_once)
+        try:
+            set_aside_earlier_run(self.folder)
+            self.register(0, str(os.getpid()), settings)
+            self._logger = logger
+            logger.add_sink(self)
+            default = "tensorboard" if importlib.util.find_spec("tensorboard") else ""
+            for name in split_choices(os.environ.get("LASGD_TRACKERS", default)):
+                check_trackers([name])
+                logger.add_sink(TrackerSink(name, list, self.folder, settings))
+        except LasgdError as error:
+            reason = str(error).removeprefix("run: ").rstrip(".")  # `run` is an option of `attach`
+            self._warn_once(f"{reason}. Training continues")
+        logger.start()
+
+    def stop_logging(self) -> None:
+        """Writes the last statistics, and closes the trackers."""
+        if self._logger is not None:
+            self._logger.close()
+            self._logger.wait_closed(0.0)
+
+    def write_result(self, status: Status, error: str) -> None:
+        """Writes run.json, and releases the folder."""
+        if self._logger is None:
+            return
+        record = RunRecord(
+            status=status,
+            algorithm="lasgd",
+            settings=self._settings,
+            environment=environment(),
+            world_size=self._world_size,
+            wall_s=self._monitor.totals.elapsed_s,
+            error=error or None,
+            notes=self._notes,
+        )
+        try:
+            write_run(self.folder, record)
+        except LasgdError as failure:
+            self._warn_once(str(failure))
+        self.release()
+
+    def _warn_once(self, message: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            if self._logger is None:
+                self._monitor.say(f"nothing is recorded in LASGD_RUN: {message}")
+            else:
+                self._monitor.say(f"the run cannot be recorded completely: {message}")

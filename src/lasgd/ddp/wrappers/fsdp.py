@@ -1,0 +1,271 @@
+"""`lasgd.fully_shard`, which shards within each machine, and averages between the machines."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.fsdp._fully_shard import fully_shard as torch_fully_shard
+
+from lasgd.ddp.choice.equalizing import wait_mean
+from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.wrappers import meshes
+from lasgd.ddp.wrappers.modes import report_unchanged
+from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
+from lasgd.system import devices
+from lasgd.system.torch_distributed import is_dtensor
+
+_obstacle = ""
+
+
+def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) -> Any:
+    """PyTorch's `fully_shard`, but each machine holds one replica, sharded over its own ranks.
+
+    On a fast link, it is PyTorch's function. On any other, the replicas all-reduce their
+    gradients, which is hybrid sharding, while that costs little.
+    Otherwise each machine takes local steps, and every rank averages its shards in the background,
+    as `lasgd.DistributedDataParallel` does. All ranks must call the model's `load_state_dict`,
+    because it passes the first machine's weights on. See docs/how-to/sharded.md.
+
+    Args:
+        module: A module or a list of modules. All further arguments keep their meaning.
+        mesh: A mesh of all ranks, with one or two dimensions. It is replaced with a mesh of this
+            machine, which is then the `device_mesh` of the parameters. Any other mesh is kept, and
+            nothing is averaged.
+
+    Raises:
+        ConfigurationError: The ranks have different modes or versions of lasgd.
+        PeerError: A rank was lost. The forward and the backward pass may raise this error too.
+    """
+    modules = module if isinstance(module, list) else [module]
+    if not dist.is_initialized():
+        dist.init_process_group()
+    mesh = mesh or init_device_mesh(torch._C._get_accelerator().type, (dist.get_world_size(),))
+    grid = _wait_grid(modules, mesh, options)
+    if grid is None:
+        return torch_fully_shard(module, mesh=mesh, **options)
+
+    if grid.mesh is None:
+        meshes.use_row(grid, mesh)
+    # A number asks for smaller groups after the forward pass, usually for those of a machine.
+    if (options.get("reshard_after_forward") or 0) > 1:
+        options["reshard_after_forward"] = True
+    result = torch_fully_shard(module, mesh=grid.mesh, **options)
+    _ShardedModule(modules, grid)
+    return result
+
+
+vars(fully_shard).update(state=vars(torch_fully_shard)["state"])
+
+
+def _wait_grid(modules: Sequence[Any], mesh: DeviceMesh, options: Any) -> Grid | None:
+    """Returns the grid, or None once any call has shown another kind of parallelism."""
+    global _obstacle
+    _obstacle = _obstacle or _find_other_parallelism(modules, mesh, options)
+    if not _obstacle:
+        return wait_grid(_device_of(mesh), mesh.size(-1))
+    if grid := current_grid():
+        grid.coordinator.monitor.say(
+            f"the remaining modules keep the program's mesh, because {_obstacle}. Set "
+            "LASGD_DDP=off to keep it for all"
+        )
+    return report_unchanged(_obstacle)
+
+
+def _device_of(mesh: DeviceMesh) -> torch.device:
+    if mesh.device_type == "cpu":
+        return devices.CPU
+    index = torch.get_device_module(mesh.device_type).current_device()
+    return torch.device(mesh.device_type, index)
+
+
+def _find_other_parallelism(modules: Sequence[Any], mesh: DeviceMesh, options: Any) -> str:
+    """Returns why the program's mesh must be kept, or ""."""
+    grid = current_grid()
+    own_mesh = grid and grid.mesh
+    if mesh is not own_mesh and mesh.size() != dist.get_world_size():
+        return (
+            f"fully_shard spans only {mesh.size()} of the {dist.get_world_size()} ranks, as it "
+            "does with tensor, pipeline or expert parallelism"
+        )
+    if mesh.ndim > 2 or options.get("dp_mesh_dims"):
+        return "the mesh of fully_shard has dimensions for other kinds of parallelism"
+    place = options.get("shard_placement_fn") or (lambda parameter: None)
+    for parameter in (each for module in modules for each in module.parameters()):
+        if is_dtensor(parameter) and parameter.device_mesh is not own_mesh:
+            return "the model is also divided by tensor or expert parallelism"
+        if not is_dtensor(parameter) and hasattr(place(parameter), "mesh_info"):
+            return "shard_placement_fn gives parameters their own meshes"
+    return ""
+
+
+class _ShardedModule:
+    """The hooks of one call of `fully_shard`. The modules own this object.
+
+    The outermost call is the root, which reports the passes of the whole model.
+    """
+
+    def __init__(self, modules: Sequence[Any], grid: Grid):
+        self._modules: nn.Module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
+        self._grid = grid
+        self._state = modules[0]._get_fsdp_state()
+        self._program_hook: Callable[[Tensor], None] | None = None
+        self._scale = 1.0  # of the mean gradient
+        self._set_hook = modules[0].set_all_reduce_hook
+        self._set_hook(self._reduce)
+        for module in modules:
+            vars(module)["_lasgd_hooks"] = self  # a compiled module would forward an assignment
+            module.register_forward_pre_hook(self._before_forward, prepend=True)
+            module.register_load_state_dict_post_hook(self._after_load)
+            module.register_load_state_dict_pre_hook(self._before_load)
+            replace(module, "set_all_reduce_hook", lambda _: self._set_program_hook)
+            # PyTorch has renamed this method.
+            for name in ("set_gradient_divide_factor", "set_reduce_scatter_divide_factor"):
+                replace(module, name, lambda _: self._set_divide_factor)
+
+        # Only the root uses the remaining attributes.
+        found = (vars(module).get("_lasgd_hooks") for module in self._modules.modules())
+        self._parts: list[_ShardedModule] = list(dict.fromkeys(filter(None, found)))
+        for part in self._parts:
+            part.root = self
+        self.root = self
+        self._reduction: ShardReduction | None = None
+        self._has_run = False
+        self._forward_s = 0.0
+        self._stream: Any = None  # of the latest forward pass
+
+    def _set_program_hook(self, hook: Callable[[Tensor], None], **options: Any) -> None:
+        """Stands in for `set_all_reduce_hook`, which would replace lasgd's hook."""
+        self._program_hook = hook
+        self._set_hook(self._reduce, **options)
+
+    def _set_divide_factor(self, factor: float) -> None:
+        """Stands in for the method that sets the divisor of the gradients' sum over all ranks."""
+        self._scale = dist.get_world_size() / factor
+
+    def _before_load(self, module: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
+        """Reshards the values that the program has distributed over its own mesh."""
+        self.reshard()
+        for name, parameter in module.named_parameters(prefix.rstrip("."), remove_duplicate=False):
+            if name in state and is_dtensor(parameter):
+                state[name] = meshes.move_to_row(state[name], parameter)
+
+    def _after_load(self, *_: Any) -> None:
+        # While the machines average, the runtime notices the write, and takes the first machine's.
+        if self.root is self and not self._grid.coordinator.monitor.engine:
+            self._wait_first_machine()
+
+    def _wait_first_machine(self) -> None:
+        """Gives the model the first machine's weights, since only rank 0 may have loaded them."""
+        self.reshard()
+        # The program may have assigned other shards, which FSDP records only at its first pass.
+        sharded: Iterable[Any] = filter(is_dtensor, self._modules.parameters())
+        mesh = self._grid.mesh
+        self._grid.wait_first_machine(each for each in sharded if each.device_mesh == mesh)
+
+    def read_shards(self) -> list[Tensor]:
+        """Returns the shards of the whole model, without the parameters that FSDP ignores."""
+        return [entry.sharded_param for entry in self._read_entries()]
+
+    def read_drifting(self) -> set[Tensor]:
+        """Returns the shards in which the replicas may differ."""
+        return self._reduction.read_drifting() if self._reduction else set()
+
+    def _read_entries(self) -> list[Any]:
+        return [entry for part in self._parts for entry in _read_parameters(part._state)]
+
+    def reshard(self) -> None:
+        """Drops the gathered parameters, which the modules may hold in place of the shards."""
+        for module in self._modules.modules():
+            if "_lasgd_hooks" in vars(module):
+                module.reshard()  # pyright: ignore[reportCallIssue]
+
+    @torch._disable_dynamo
+    def _before_forward(self, *_: Any) -> None:
+        # Activation checkpointing repeats forward passes within the backward pass.
+        if torch._C._current_graph_task_id() == -1:
+            self.root._wait_forward()
+
+    def _wait_forward(self) -> None:
+        grid = self._grid
+        if not self._has_run:  # the program has created or loaded its weights by now
+            self._has_run = True
+            self._wait_first_machine()
+            grid.check.add(self)
+        if not torch.is_grad_enabled():
+            return
+        if devices.has_streams(grid.device):
+            self._stream = devices.current_stream(grid.device)
+        self._forward_s = self._forward_s or time.perf_counter()
+        if reduction := self._reduction:
+            reduction.begin_forward()
+            if reduction.wait_equalized():
+                self._wait_mean_gradients(reduction.parameters)
+
+    def _wait_mean_gradients(self, shards: Sequence[Tensor]) -> None:
+        """Averages the gradients that the machines have accumulated on their own so far."""
+        for shard in shards:
+            gradient = torch.zeros_like(shard) if shard.grad is None else shard.grad
+            wait_mean([gradient], self._grid)
+
+    def _wait_pass(self) -> ShardReduction:
+        """Reports a pass at the first gradient after a forward pass."""
+        reduction = self._reduction
+        if reduction and not reduction.expects_pass:
+            return reduction
+        # During a backward pass, the modules hold the gathered parameters instead of the shards.
+        entries = self._read_entries()
+        known = set(reduction.parameters if reduction else ())
+        trained = [e for e in entries if e.sharded_param.requires_grad or e.sharded_param in known]
+        if reduction is None or len(trained) > len(known):  # the program may unfreeze parameters
+            reduction = self._reduction = self._wait_registered(trained)
+        if any(part._program_hook for part in self._parts):
+            reduction.obstacle = "the program has called set_all_reduce_hook"
+        reduction.wait_pass()
+        return reduction
+
+    def _wait_registered(self, entries: Sequence[Any]) -> ShardReduction:
+        shards = [entry.sharded_param for entry in entries]
+        reduction = ShardReduction(self._grid, self, self._modules, shards)
+        reduction.first_forward_s = self._forward_s
+        if self._reduction:
+            self._reduction.remove_hooks()
+            reduction.has_drifted = self._reduction.has_drifted
+            reduction.first_forward_s = time.perf_counter()
+        whole = {entry.sharded_param: getattr(entry, "unsharded_param", None) for entry in entries}
+        reduction.compare_gradients(
+            {key: each for key, each in whole.items() if each is not None and each.requires_grad}
+        )
+        return reduction
+
+    @torch._disable_dynamo
+    def _reduce(self, gradients: Tensor) -> None:
+        """Receives this rank's shard of the machine's mean gradients, on a stream of FSDP's."""
+        grid = self._grid
+        stream = self.root._stream
+        with devices.use_stream(grid.device, stream):
+            reduction = self.root._wait_pass()
+        if devices.has_streams(grid.device):  # FSDP may free them while the all-reduce is running
+            gradients.record_stream(devices.current_stream(grid.device))
+        if self._scale != 1:
+            gradients.mul_(self._scale)
+        with reduction.coordinator.timer.overlapping(stream):
+            if not reduction.is_averaged:
+                dist.all_reduce(gradients.div_(len(grid.ranks)), group=grid.column)
+            elif grid.coordinator.has_scaler:  # all machines skip a step if one overflows
+                zero_or_nan = gradients.sum(dtype=torch.float32) * 0
+                dist.all_reduce(zero_or_nan, group=grid.column)
+                gradients.add_(zero_or_nan)
+        if self._program_hook:
+            self._program_hook(gradients)
+
+
+def _read_parameters(state: Any) -> list[Any]:
+    """Returns FSDP's records of the parameters of one call. Older releases have a single group."""
+    groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]
+    return [entry for group in groups if group for entry in group.fsdp_params]

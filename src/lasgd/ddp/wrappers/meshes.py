@@ -1,0 +1,112 @@
+"""Lets a program keep using its own device mesh, although its parameters have that of a machine."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Replicate
+from torch.utils._pytree import tree_leaves
+
+from lasgd.ddp.checks import marks
+from lasgd.ddp.checks.own_shards import REMEDY
+from lasgd.ddp.interception import program_calls
+from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.interception.program_calls import Call
+from lasgd.ddp.wrappers.shards import Grid, current_grid
+from lasgd.errors import ConfigurationError
+
+
+def use_row(grid: Grid, mesh: DeviceMesh) -> None:
+    """Gives the `grid` a mesh of its row, in place of the program's `mesh`."""
+    names = mesh.mesh_dim_names and mesh.mesh_dim_names[-1:]
+    grid.mesh = DeviceMesh.from_group(grid.row, mesh.device_type, mesh_dim_names=names)
+    if grid.own_shards:
+        grid.own_shards.is_row_a_mesh = True
+    _install()
+
+
+@functools.cache
+def _install() -> None:
+    replace(DTensor, "to_local", _marking)
+    replace(DTensor, "from_local", _on_row_mesh)
+    program_calls.add_handler(_pass_on)
+
+
+def _marking(original: Callable) -> Callable:
+    @functools.wraps(original)
+    def to_local(self: DTensor, *args: Any, **kwargs: Any) -> Tensor:
+        local = original(self, *args, **kwargs)
+        if torch.compiler.is_compiling():
+            return local
+        grid = current_grid()
+        is_whole = all(each.is_replicate() for each in self.placements)
+        if grid and grid.own_shards and not is_whole and self.device_mesh == grid.mesh:
+            view = marks.marked_view(local)
+            if isinstance(view, marks.Marked) and self.placements[0].is_partial():
+                view.plain_value = _share_of_partial(local.detach(), self.placements[0])
+            return view
+        return local
+
+    return to_local
+
+
+def _share_of_partial(values: Tensor, placement: Any) -> Tensor:
+    """Returns the plain program's value of a reduction that DTensor has only begun, as a norm."""
+    if placement.reduce_op != "sum":
+        return values.clone()
+    return marks.Marked.owner.share(values, 1 / (getattr(placement, "norm_type", 1) or 1))
+
+
+def _on_row_mesh(original: Callable) -> Any:
+    @functools.wraps(original)
+    def from_local(
+        local_tensor: Tensor, device_mesh: Any = None, placements: Any = None, **options: Any
+    ) -> DTensor:
+        if isinstance(local_tensor, marks.Marked) and not torch.compiler.is_compiling():
+            local_tensor = marks.unmarked(local_tensor)
+            grid = current_grid()
+            if grid and device_mesh is not None and device_mesh != grid.mesh:
+                placements = _place_on_row(placements or [Replicate()])
+                device_mesh = grid.mesh
+        return original(local_tensor, device_mesh, placements, **options)
+
+    return staticmethod(from_local)
+
+
+def _place_on_row(placements: Sequence[Any]) -> Sequence[Any]:
+    """Drops the dimension over which hybrid sharding replicates."""
+    if not all(each.is_replicate() for each in placements[:-1]):
+        raise ConfigurationError(
+            f"the program builds a DTensor of a local shard with {list(placements)}. {REMEDY}"
+        )
+    return placements[-1:]
+
+
+def _pass_on(call: Call) -> None:
+    """Gives all machines what one rank distributes over a parameter's mesh.
+
+    In the plain program, that mesh spans all ranks, so only the first machine need have the values.
+    Within a step, they are the update of this machine's own replica.
+    """
+    grid = current_grid()
+    if not (
+        grid and grid.mesh and call.group is grid.row and call.name in ("broadcast", "scatter")
+    ):
+        return
+    if not grid.coordinator.is_in_step:
+        grid.has_distributed = True
+        outputs = [marks.unmarked(each) for each in tree_leaves(call.arguments[0])]
+        call.afterwards.append(functools.partial(grid.wait_first_machine, outputs))
+
+
+def move_to_row(value: Any, target: Any) -> Any:
+    """Returns a DTensor of another mesh, sharded like `target`. Collective."""
+    if not isinstance(value, DTensor) or value.device_mesh == target.device_mesh:
+        return value
+    whole = DTensor.from_local(value.full_tensor(), target.device_mesh)
+    return whole.redistribute(placements=target.placements)
