@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from census import training
 from census.runs import SEEDS, Case, efficiency
 from ddp.hosts import link_for, run_on_hosts
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.tensors.flat_layout import FlatLayout
 from shared import stored_runs
 from shared.reporting import Bar, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns

@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from census import networks, tasks, training
 from census.runs import SEEDS, efficiency
-from lasgd.core.update_rule.families import family_of
+from lasgd.averaging.update_rule.families import family_of
 from shared import stored_runs
 from shared.coordinate_search import search_lr
 from shared.reporting import Bar, make_parser, run_card

@@ -11,7 +11,7 @@ from torch import nn
 
 from census.tasks import Task
 from lasgd.algorithms import registry
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from census.runs import Case
 from lasgd.algorithms import registry
 
-RULE = "lasgd.core.update_rule.hyperparameters."
+RULE = "lasgd.averaging.update_rule.hyperparameters."
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,7 @@ VARIANTS = {
     ),
     "several objectives: with outer momentum": Variant(
         [Case("gan_rmsprop", 2), Case("gan_adam", 2)],
-        {"lasgd.runtime.optimizer.objectives.ObjectiveMonitor.record_step": lambda *_: None},
+        {"lasgd.averaging.optimizer.objectives.ObjectiveMonitor.record_step": lambda *_: None},
     ),
     "slow momentum: 0.5": Variant([Case("muon", 2)], {RULE + "MAX_SLOW_MOMENTUM": 0.5}),
     "slow momentum: the user's": Variant([Case("gpt_lion", 8)], {RULE + "MAX_SLOW_MOMENTUM": 1}),
@@ -47,11 +47,11 @@ VARIANTS = {
     ),
     "clipping: ignored": Variant(
         [Case("lstm_clipped", 8)],
-        {"lasgd.runtime.optimizer.clipping.ClippingMonitor.measure": lambda _: None},
+        {"lasgd.averaging.optimizer.clipping.ClippingMonitor.measure": lambda _: None},
     ),
     "16 bits: ignored": Variant(
         [Case("bf16_small_steps", 2)],
-        {"lasgd.runtime.optimizer.override.has_low_precision": lambda _: False},
+        {"lasgd.averaging.optimizer.override.has_low_precision": lambda _: False},
     ),
     "rare head: ignored": Variant([Case("rare_head", 8)], {RULE + "_rarity": lambda *_: 1.0}),
     "sparse rounds: no limit of ranks": Variant(
@@ -64,7 +64,7 @@ VARIANTS = {
     "pace: 3 steps per round": Variant(_FAST_LINK, options={"steps_per_round": 3.0}),
     "copies: one per round, as with averages on the host": Variant(
         [Case(task, 8) for task in ("gpt", "conv", "experts", "flow", "gan")],
-        {"lasgd.core.model.replica.Replica._copies_once": True},
+        {"lasgd.averaging.model.replica.Replica._copies_once": True},
     ),
     "ramp: none": Variant([Case("experts", 2, steps=0.25)], {RULE + "PACE_RAMP_STEPS": 1e-9}),
 }

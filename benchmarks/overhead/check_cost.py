@@ -14,8 +14,8 @@ from torch import nn
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from lasgd.core.model.write_detector import WriteDetector
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.model.write_detector import WriteDetector
+from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.ddp.checks.call_order import CallLog
 from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.shard_check import ShardCheck

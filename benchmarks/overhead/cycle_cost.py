@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"))
 
 import lasgd
-from lasgd.runtime.membership import initial_sync
+from lasgd.elastic.membership import initial_sync
 from mirror_transport import MirrorTransport
 from shared.reporting import FOLDER, Bar, Report, make_parser, result_path, run_card
 

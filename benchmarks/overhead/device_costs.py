@@ -33,10 +33,10 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 import lasgd
 import simulated_device
-from lasgd.core.collectives import controller
-from lasgd.runtime.membership import initial_sync
-from lasgd.storage.checkpoint.file_format import read_newest
-from lasgd.storage.checkpoint.saving import CheckpointSaver
+from lasgd.averaging.compression import controller
+from lasgd.elastic.checkpoint.file_format import read_newest
+from lasgd.elastic.checkpoint.saving import CheckpointSaver
+from lasgd.elastic.membership import initial_sync
 from mirror_transport import MirrorTransport
 from rank_processes import fork_server, launch
 from shared.reporting import Bar, Report, make_parser, result_path, run_card

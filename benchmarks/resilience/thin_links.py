@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests" / "support"
 
 import lasgd
 from emulated_runs import emulated_run
-from lasgd.core.status.header import HEADER_COLUMNS
+from lasgd.averaging.interface.status import HEADER_COLUMNS
 from lasgd.network.transport.base import Segment
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 

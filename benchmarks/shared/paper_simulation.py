@@ -13,8 +13,8 @@ import torch
 from torch import nn
 
 from lasgd.algorithms import registry
-from lasgd.core.collectives.codecs import WIRE_FORMATS
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.compression.codecs import WIRE_FORMATS
+from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.emulation.cluster.spec import FLOW_WEIGHT_SIGMA

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 
-from lasgd.core.update_rule.families import CLASSES, FAMILIES
-from lasgd.core.update_rule.hyperparameters import Conditions
-from lasgd.runtime.optimizer.override import describe_update
+from lasgd.averaging.optimizer.override import describe_update
+from lasgd.averaging.update_rule.families import CLASSES, FAMILIES
+from lasgd.averaging.update_rule.hyperparameters import Conditions
 from shared.markdown import table
 from shared.reporting import Result
 

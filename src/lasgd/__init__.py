@@ -41,17 +41,17 @@ from lasgd.system.extras import require, require_torch
 from lasgd.version import __version__
 
 if TYPE_CHECKING:
-    from lasgd.api.attach import attach, connect
-    from lasgd.config import AveragingConfig
+    from lasgd.api import attach, connect
     from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
     from lasgd.ddp.wrappers.fsdp import fully_shard
     from lasgd.ddp.wrappers.mean import mean_model
     from lasgd.ddp.wrappers.registration import stats
+    from lasgd.elastic.data.sampler import ElasticSampler
+    from lasgd.elastic.handle import Averaging
+    from lasgd.elastic.recording.recorder import Recorder
+    from lasgd.elastic.state.config import AveragingConfig
     from lasgd.lab.recipe.classifier import load_classifier
     from lasgd.network.rendezvous.group import RankGroup
-    from lasgd.runtime.averaging import Averaging
-    from lasgd.runtime.data.sampler import ElasticSampler
-    from lasgd.storage.recording.recorder import Recorder
     from lasgd.system.devices import select_device
 
 __all__ = [
@@ -78,14 +78,14 @@ __all__ = [
 ]
 
 _LAZY_MODULES = {
-    "Averaging": "runtime.averaging",
-    "AveragingConfig": "config",
+    "Averaging": "elastic.handle",
+    "AveragingConfig": "elastic.state.config",
     "DistributedDataParallel": "ddp.wrappers.data_parallel",
-    "ElasticSampler": "runtime.data.sampler",
+    "ElasticSampler": "elastic.data.sampler",
     "RankGroup": "network.rendezvous.group",
-    "Recorder": "storage.recording.recorder",
-    "attach": "api.attach",
-    "connect": "api.attach",
+    "Recorder": "elastic.recording.recorder",
+    "attach": "api",
+    "connect": "api",
     "fully_shard": "ddp.wrappers.fsdp",
     "load_classifier": "lab.recipe.classifier",
     "mean_model": "ddp.wrappers.mean",

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.core.agreement.members import HealthIncident
-from lasgd.core.model.hooks import ReplicaHooks
-from lasgd.core.status.health import MAX_DRIFT_GROWTH, Health
+from lasgd.averaging.model.health import MAX_DRIFT_GROWTH, Health
+from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.elastic.state.members import HealthIncident
 from scripted_driver import Point, Ranks, vector
 
 BETA = 0.5
@@ -188,7 +188,7 @@ def test_without_outer_momentum_there_is_no_mean_to_measure_by():
 
 
 def test_a_large_fragment_is_measured_chunk_by_chunk(monkeypatch):
-    monkeypatch.setattr("lasgd.core.update_rule.latest_mean.tile_size", lambda _: 3)
+    monkeypatch.setattr("lasgd.averaging.update_rule.latest_mean.tile_size", lambda _: 3)
     ranks = started(fragments=2)
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.round()

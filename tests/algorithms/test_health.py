@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.members import HealthIncident
-from lasgd.core.model.hooks import ReplicaHooks
+from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.members import HealthIncident
 from scripted_driver import Point, Ranks, towards, vector
 
 

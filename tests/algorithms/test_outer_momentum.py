@@ -10,9 +10,9 @@ import torch
 
 from helpers import slow
 from lasgd.algorithms import registry
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.model.replica import Replica
 from lasgd.errors import ConfigurationError
 from quadratics import Run, decaying
 from scripted_driver import Point

@@ -9,7 +9,7 @@ from torch import nn
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
-from lasgd.core.status.rank_counters import SHARED_STATISTICS
+from lasgd.averaging.interface.rank_counters import SHARED_STATISTICS
 from lasgd.errors import ConfigurationError, PeerError
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork
@@ -181,7 +181,7 @@ def test_the_names_of_the_shared_statistics_are_among_the_settings_that_must_mat
         compared.extend(settings.values())
         raise ConfigurationError("compared")
 
-    monkeypatch.setattr("lasgd.api.planning.wait_initial_sync", compare)
+    monkeypatch.setattr("lasgd.elastic.startup.wait_initial_sync", compare)
     attach_all([nn.Linear(1, 1)])
     assert ", ".join(SHARED_STATISTICS) in compared
 

@@ -15,14 +15,14 @@ import numpy as np
 import pytest
 
 import lasgd
-from lasgd.core.collectives.controller import CommunicationController
-from lasgd.core.samples.schedule import SamplerReport, SampleSchedule
-from lasgd.core.status.header import (
+from lasgd.averaging.compression.controller import CommunicationController
+from lasgd.averaging.interface.status import (
     HEADER_COLUMNS,
     STATISTIC_COLUMNS,
     RankStatusField,
     check_header,
 )
+from lasgd.elastic.state.schedule import SamplerReport, SampleSchedule
 from lasgd.errors import MalformedMessageError, PeerError
 from lasgd.network.messaging.key_value_service import KeyValueService, RequestRejected
 from lasgd.network.messaging.message_stream import MessageStream, OutgoingMessage, Priority
@@ -105,7 +105,7 @@ def test_a_status_header_that_is_out_of_range_names_the_rank_and_the_column(colu
 
 
 def test_a_false_reservation_does_not_divide_epochs_for_ever(monkeypatch):
-    monkeypatch.setattr("lasgd.core.samples.schedule.MAX_EPOCHS_AHEAD", 10)
+    monkeypatch.setattr("lasgd.elastic.state.schedule.MAX_EPOCHS_AHEAD", 10)
     schedule = SampleSchedule.create((100, 0), (100, 1), None, {0: 4, 1: 4})
     with pytest.raises(PeerError, match="rank 1 needs"):
         schedule.updated({0: SamplerReport(0, 4, 4, 0.1), 1: SamplerReport(0, 2**50, 4, 0.1)})

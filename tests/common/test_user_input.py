@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.config import AveragingConfig
+from lasgd.elastic.state.config import AveragingConfig
 from lasgd.errors import ConfigurationError
 from lasgd.launcher.ddp.ssh_hosts import parse_hosts
 from lasgd.launcher.network.invitation import Invitation

@@ -17,7 +17,7 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
 import lasgd
-from lasgd.core.status.health import PersistenceTest
+from lasgd.averaging.model.health import PersistenceTest
 from lasgd.ddp.checks.lockstep import Resumed, Status, find_disagreement
 from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.choice.coordinator import Coordinator

@@ -10,11 +10,11 @@ from enum import Enum
 import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
-from lasgd.core.model import fragment_state
-from lasgd.core.model.fragment_state import ResidualState
+from lasgd.averaging.model import fragment_state
+from lasgd.averaging.model.fragment_state import ResidualState
+from lasgd.averaging.state import lifecycle as phase
+from lasgd.averaging.state.lifecycle import LifecyclePhase
 from lasgd.lab.recipe.settings import MAY_DIFFER, option
-from lasgd.runtime.lifecycle import phase
-from lasgd.runtime.lifecycle.phase import LifecyclePhase
 
 SOURCES = sorted((ROOT / "src").rglob("*.py"))
 

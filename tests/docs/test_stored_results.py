@@ -16,10 +16,10 @@ RESULTS = read_results()
 SOURCE = FOLDER.parent / "src" / "lasgd"
 UPDATE_RULE = [
     *sorted(SOURCE.glob("core/update_rule/*.py")),
-    SOURCE / "algorithms/lasgd.py",
-    SOURCE / "core/collectives/codec_implementations.py",
-    SOURCE / "core/collectives/controller.py",
-    SOURCE / "core/model/fragment_state.py",
+    SOURCE / "averaging/lasgd.py",
+    SOURCE / "averaging/compression/codec_implementations.py",
+    SOURCE / "averaging/compression/controller.py",
+    SOURCE / "averaging/model/fragment_state.py",
 ]
 """The modules that decide what is learned: the rule, the algorithm, and their arithmetic."""
 

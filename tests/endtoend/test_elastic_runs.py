@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from lasgd.storage.checkpoint.file_format import read_newest
+from lasgd.elastic.checkpoint.file_format import read_newest
 from run_states import read_progress
 from training_runs import Command, finished, running, wait_until
 

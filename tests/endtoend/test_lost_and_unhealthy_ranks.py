@@ -134,7 +134,7 @@ import time
 import torch
 from torch import nn
 
-from lasgd.core.status.health import DivergenceDetector
+from lasgd.averaging.model.health import DivergenceDetector
 
 examined = []  # one entry for each drift of this rank that was examined
 

@@ -12,8 +12,8 @@ from itertools import chain
 import pytest
 import torch
 
+from lasgd.elastic.checkpoint.file_format import read_newest
 from lasgd.records.folder.records import read_lines, read_run
-from lasgd.storage.checkpoint.file_format import read_newest
 from training_runs import (
     Command,
     Ranks,
@@ -176,7 +176,7 @@ def test_a_killed_run_resumes_with_more_ranks_and_then_with_fewer(tmp_path):
 
 def fill_the_disk_after_the_second_checkpoint(rank: int) -> None:
     """In a rank: later checkpoints do not fit."""
-    from lasgd.storage.checkpoint import file_format
+    from lasgd.elastic.checkpoint import file_format
 
     save_tensors = file_format.save_tensors
 

@@ -12,7 +12,7 @@ import time
 
 import pytest
 
-from lasgd.core.status.header import HEADER_COLUMNS
+from lasgd.averaging.interface.status import HEADER_COLUMNS
 from lasgd.network.transport.cost import ring_all_reduce_s, ring_bytes_sent
 from lasgd.records.folder.records import read_run
 from training_runs import Ranks, finished, running, wait_checkpoint

@@ -15,11 +15,11 @@ import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, small_model, train_step, wait_all
 from lasgd.algorithms.registry import DEFAULT_FRAGMENTS
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.status.header import RankStatusField
+from lasgd.averaging.interface.status import RankStatusField
+from lasgd.averaging.state.lifecycle import LifecyclePhase
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, DivergenceError, InternalError, PeerError
-from lasgd.runtime.lifecycle.phase import LifecyclePhase
 from replica_digests import wait_identical
 from scripted_driver import Point
 from scripted_network import ScriptedNetwork

@@ -13,9 +13,9 @@ import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, until_finished, wait_all
 from lasgd.elastic.lighthouse.eviction import MembershipLease
 from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.elastic.loop.training_run import Leadership
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
-from lasgd.runtime.training_loop import Leadership
 from scripted_network import ScriptedNetwork
 
 

@@ -24,10 +24,10 @@ from helpers import (
     values,
     wait_all,
 )
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.elastic.lighthouse.client import LighthouseRendezvous
 from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.errors import ConfigurationError

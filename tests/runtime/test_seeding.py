@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from helpers import alone, small_model, train_step
-from lasgd.runtime.seeding import RunSeeds
+from lasgd.elastic.data.seeding import RunSeeds
 
 
 @pytest.fixture(autouse=True)

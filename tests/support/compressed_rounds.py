@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from lasgd.core.collectives.codecs import Codec, find_codec
-from lasgd.core.collectives.compressed_all_reduce import CompressedAllReduce
-from lasgd.core.collectives.requests import AllReduceInput
+from lasgd.averaging.compression.codecs import Codec, find_codec
+from lasgd.averaging.compression.compressed_all_reduce import CompressedAllReduce
+from lasgd.averaging.interface.requests import AllReduceInput
 
 
 def codec_named(name: str) -> Codec:

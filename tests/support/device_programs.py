@@ -27,7 +27,7 @@ from torch import nn
 
 import lasgd
 import simulated_device
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
 from lasgd.ddp.choice import background as engine
 from lasgd.ddp.wrappers.registration import current_coordinator
 from lasgd.network.rendezvous.broadcast import digest

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import lasgd
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
 
 SAVE_S = 3.0
 snapshot = Replica.snapshot_of_copy

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ddp_programs
 from ddp_programs import STEP_S, batch, mlp
-from lasgd.runtime.optimizer.override import HyperparameterOverride
+from lasgd.averaging.optimizer.override import HyperparameterOverride
 
 STEPS = 12
 MOMENTA = []

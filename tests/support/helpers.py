@@ -13,7 +13,7 @@ from torch import nn
 
 import lasgd
 from attach_options import attach_arguments
-from lasgd.storage.checkpoint.file_format import Contents, encode_state, write_checkpoint
+from lasgd.elastic.checkpoint.file_format import Contents, encode_state, write_checkpoint
 from scripted_network import ScriptedNetwork
 from simulated_device import act_as_training_thread, current_device
 

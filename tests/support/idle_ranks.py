@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.model.replica import Replica
 from lasgd.lab.simulator.driver import SimulatedCluster
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster
 from scripted_driver import Point

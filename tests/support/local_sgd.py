@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import AllReduceMean, Requests
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.interface.requests import AllReduceMean, Requests
+from lasgd.averaging.model.replica import Replica
 from lasgd.core.subroutines import local_steps
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

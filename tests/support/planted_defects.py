@@ -62,7 +62,7 @@ def ignore_overflow(original: Callable) -> Callable:
     return wait_overflow_shared
 
 
-CODECS = "lasgd.core.collectives.codec_implementations"
+CODECS = "lasgd.averaging.compression.codec_implementations"
 DEFECTS = {
     "a wrong codec": Defect(
         f"{CODECS}.Int8Codec.add_decoded",
@@ -71,7 +71,7 @@ DEFECTS = {
         needs_device=True,
     ),
     "a missing fence": Defect(
-        "lasgd.core.tensors.stream_fences._EventFences.before_communicator_access",
+        "lasgd.averaging.tensors.stream_fences._EventFences.before_communicator_access",
         nothing,
         r"FAILED on rank 1 \(order of the streams\): a round has read the weights before",
         needs_device=True,
@@ -83,17 +83,17 @@ DEFECTS = {
         options=["--timeout=30"],
     ),
     "a crash": Defect(
-        "lasgd.core.model.replica.Replica.renew_copies",
+        "lasgd.averaging.model.replica.Replica.renew_copies",
         lambda _: lambda *_: ctypes.string_at(0),
         r"FAILED on rank 1 \(order of the streams\): .*SIGSEGV.*in hand_over_all",
     ),
     "a lost correction": Defect(
-        "lasgd.core.tensors.fragment_views.FragmentViews.apply_residual",
+        "lasgd.averaging.tensors.fragment_views.FragmentViews.apply_residual",
         nothing,
         r"FAILED on rank 1 \(order of the streams\): the correction of a round has not reached",
     ),
     "unequal means": Defect(
-        "lasgd.core.update_rule.latest_mean.LatestMean.add_momentum",
+        "lasgd.averaging.update_rule.latest_mean.LatestMean.add_momentum",
         disturb_the_mean,
         r"FAILED on rank 1 \(equal means in fp32 rounds\): the mean of round \d+ differs",
     ),
@@ -103,7 +103,7 @@ DEFECTS = {
         r"FAILED on ranks 0, 1 \(GradScaler\): this rank has not skipped",
     ),
     "averages on a full GPU": Defect(
-        "lasgd.runtime.placement._has_room",
+        "lasgd.averaging.placement._has_room",
         lambda _: lambda *_: True,
         r"FAILED on rank 1 \(a nearly full GPU\): the averages are in the other place",
         needs_device=True,

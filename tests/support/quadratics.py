@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms import registry
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.model.hooks import ReplicaHooks
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank

@@ -21,7 +21,7 @@ def fork_server() -> Any:
     """Returns a multiprocessing context whose processes need not import torch again."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(
-        ["torch._dynamo", "lasgd.api.attach", "lasgd.storage.recording.recorder"]
+        ["torch._dynamo", "lasgd.api", "lasgd.elastic.recording.recorder"]
     )
     return context
 

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import (
     AllReduceMean,
     AllReduceResult,
     ComputeGradient,
@@ -26,10 +26,10 @@ from lasgd.core.collectives.requests import (
     WaitLastStep,
     WaitNextRound,
 )
-from lasgd.core.model.fragment_state import ResidualState
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.header import RankStatusField, full_row, own_header
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.status import RankStatusField, full_row, own_header
+from lasgd.averaging.model.fragment_state import ResidualState
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 class Ranks:

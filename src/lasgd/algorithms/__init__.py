@@ -1,7 +1,7 @@
 """The training algorithms, written as coroutines without I/O or threads.
 
 An algorithm yields requests such as "compute a gradient" or "all-reduce these values"
-(core/collectives/requests.py). A driver executes them, either on a real rank or in the simulator,
+(averaging/interface/requests.py). A driver executes them, either on a real rank or in the simulator,
 so each algorithm has only one implementation.
 
     lasgd        the algorithm of this library

@@ -8,12 +8,12 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Any, Literal
 
-from lasgd.algorithms import lasgd
 from lasgd.algorithms.baselines import ad_psgd, d_psgd, osgp, parameter_server, sgp, sync_sgd
+from lasgd.averaging import lasgd
+from lasgd.averaging.compression.controller import MIN_SPARSE_ELEMENTS
+from lasgd.averaging.interface.requests import Requests
+from lasgd.averaging.update_rule.hyperparameters import MAX_LOCAL_MOMENTUM
 from lasgd.core import subroutines
-from lasgd.core.collectives.controller import MIN_SPARSE_ELEMENTS
-from lasgd.core.collectives.requests import Requests
-from lasgd.core.update_rule.hyperparameters import MAX_LOCAL_MOMENTUM
 from lasgd.errors import ConfigurationError, unknown_name_error
 
 CoroutineFactory = Callable[..., Requests]
@@ -48,7 +48,7 @@ class Algorithm:
     error back."""
     supports_outer_momentum: bool = False
     """True if some of the optimizer's momentum can be converted to outer momentum
-    (core/update_rule/hyperparameters.py)."""
+    (averaging/update_rule/hyperparameters.py)."""
     supports_elastic: bool = False
     """True if ranks may join and leave between rounds."""
     averages_gradients: bool = False

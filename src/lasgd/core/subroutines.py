@@ -6,9 +6,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
@@ -21,7 +19,9 @@ from lasgd.core.collectives.requests import (
     WaitLastStep,
     WaitNextRound,
 )
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 def local_steps(count: int) -> Requests:

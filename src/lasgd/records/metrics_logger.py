@@ -16,10 +16,10 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.elastic.monitoring.stats import TrainingStats
 from lasgd.errors import ConfigurationError
 from lasgd.runtime.lifecycle.component import RuntimeComponent
-from lasgd.runtime.monitoring.stats import TrainingStats
 from lasgd.system.devices import HostCopy
 
 LOG_INTERVAL_S = 1.0

@@ -6,13 +6,13 @@ import itertools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.optimizer.override import has_low_precision
+from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.averaging.tensors.flat_layout import FlatLayout
+from lasgd.elastic.loop.plan import RunArguments, RunPlan
+from lasgd.elastic.loop.role import Role
 from lasgd.network.messaging.protocol import decode, decode_all, encode
 from lasgd.network.rendezvous.group import RankGroup
-from lasgd.runtime.nodes.role import Role
-from lasgd.runtime.optimizer.override import has_low_precision
-from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
-from lasgd.runtime.run_plan import RunArguments, RunPlan
 from lasgd.runtime.workers import RankWorkers
 
 

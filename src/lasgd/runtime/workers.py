@@ -8,38 +8,38 @@ from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.model.hooks import NO_HOOKS, ReplicaHooks
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.health import WARM_UP_STEPS
-from lasgd.core.status.rank_counters import RankCounters
-from lasgd.core.status.weighting import SizeWeighting
-from lasgd.core.update_rule.hyperparameters import Conditions
+from lasgd.algorithms.drivers.p2p_worker import P2PWorker
+from lasgd.averaging.communicator import Communicator
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.model.health import WARM_UP_STEPS
+from lasgd.averaging.model.hooks import NO_HOOKS, ReplicaHooks
+from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.model.write_monitor import WriteMonitor
+from lasgd.averaging.optimizer.override import HyperparameterOverride, has_torch_step
+from lasgd.averaging.optimizer.overwrite_probe import OverwriteProbe
+from lasgd.averaging.optimizer.step_hooks import OptimizerHooks, clear_state
+from lasgd.averaging.placement import Placement, begins_on_host
+from lasgd.averaging.reducer import Averager, CompressingAverager
+from lasgd.averaging.state.lifecycle import LifecyclePhase
+from lasgd.averaging.update_rule.hyperparameters import Conditions
+from lasgd.elastic.data.shared_samples import SharedData
+from lasgd.elastic.loop.drift_correction import DriftCorrection
+from lasgd.elastic.loop.plan import RunPlan
+from lasgd.elastic.membership.frozen_weights import FrozenWeightServer, TrainedParameterMonitor
+from lasgd.elastic.membership.initial_sync import sent_to_joining_ranks
+from lasgd.elastic.membership.manager import MembershipManager
+from lasgd.elastic.monitoring.round_warnings import UnlikeDataWarning
+from lasgd.elastic.monitoring.stats import TrainingStats, stats
+from lasgd.elastic.monitoring.watchdogs import ParentWatchdog
+from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.state.weighting import SizeWeighting
 from lasgd.errors import ConfigurationError, format_count
 from lasgd.records.metrics_logger import MetricsLogger
-from lasgd.runtime.data.shared_samples import SharedData
-from lasgd.runtime.engine.averager import Averager, CompressingAverager
-from lasgd.runtime.engine.communicator import Communicator
 from lasgd.runtime.engine.gradient_sync import DDPGradientSync, GradientSyncedReplica
-from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import RoundExecutor
 from lasgd.runtime.engine.step_driver import StepDriver
-from lasgd.runtime.engine.write_monitor import WriteMonitor
 from lasgd.runtime.lifecycle.component import RuntimeComponent
-from lasgd.runtime.lifecycle.phase import LifecyclePhase
-from lasgd.runtime.membership.frozen_weights import FrozenWeightServer, TrainedParameterMonitor
-from lasgd.runtime.membership.initial_sync import sent_to_joining_ranks
-from lasgd.runtime.membership.manager import MembershipManager
-from lasgd.runtime.monitoring.round_warnings import UnlikeDataWarning
-from lasgd.runtime.monitoring.stats import TrainingStats, stats
-from lasgd.runtime.monitoring.watchdogs import ParentWatchdog
-from lasgd.runtime.optimizer.drift_correction import DriftCorrection
-from lasgd.runtime.optimizer.override import HyperparameterOverride, has_torch_step
-from lasgd.runtime.optimizer.overwrite_probe import OverwriteProbe
-from lasgd.runtime.optimizer.step_hooks import OptimizerHooks, clear_state
-from lasgd.runtime.placement import Placement, begins_on_host
-from lasgd.runtime.run_plan import RunPlan
 from lasgd.system import devices
 from lasgd.system.timeouts import THREAD_TIMEOUT_S
 

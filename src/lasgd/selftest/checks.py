@@ -19,10 +19,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.compression.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.model.replica import Replica
 from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
 from lasgd.ddp.wrappers.registration import current_coordinator
 from lasgd.errors import LasgdError

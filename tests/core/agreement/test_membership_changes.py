@@ -9,15 +9,15 @@ import torch
 from test_run_state import agree, counters
 from torch import nn
 
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.members import HealthIncident, MembershipChange
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.model.hooks import ReplicaHooks
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.header import full_row, own_header
-from lasgd.core.status.health import Health
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.interface.status import full_row, own_header
+from lasgd.averaging.model.health import Health
+from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.members import HealthIncident, MembershipChange
+from lasgd.elastic.state.shared_state import SharedRunState
 
 # The agreement
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.core.agreement.members import (
+from lasgd.averaging.model.health import Health
+from lasgd.elastic.state.members import (
     MAX_STEPS_ALONE,
     MembershipTransition,
     MemberSyncState,
     plan_transition,
 )
-from lasgd.core.status.health import Health
 
 
 def test_ranks_with_equal_state_continue_unchanged():

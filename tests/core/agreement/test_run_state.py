@@ -9,13 +9,13 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.members import HealthIncident
-from lasgd.core.agreement.round_plan import INITIAL_ROUND_INTERVAL_S, MAX_ROUND_INTERVAL_S
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import AllReduceResult, FailedResponse
-from lasgd.core.status.header import MAX_FIRST_STEP_S, RankStatusField, full_row, own_header
-from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags, StalenessStats
+from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags, StalenessStats
+from lasgd.averaging.interface.requests import AllReduceResult, FailedResponse
+from lasgd.averaging.interface.status import MAX_FIRST_STEP_S, RankStatusField, full_row, own_header
+from lasgd.averaging.state.round_plan import INITIAL_ROUND_INTERVAL_S, MAX_ROUND_INTERVAL_S
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.members import HealthIncident
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from compressed_rounds import Ranks, codec_named
-from lasgd.core.collectives import codec_implementations, codecs, compressed_all_reduce
+from lasgd.averaging.compression import codec_implementations, codecs, compressed_all_reduce
 from lasgd.errors import ConfigurationError, PeerError
 
 DENSE = tuple(name for name in codecs.WIRE_FORMATS if name not in ("fp32", "sparse"))

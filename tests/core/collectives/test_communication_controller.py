@@ -8,7 +8,7 @@ import statistics
 
 import pytest
 
-from lasgd.core.collectives.controller import CommunicationController
+from lasgd.averaging.compression.controller import CommunicationController
 
 
 class Link:

@@ -7,9 +7,9 @@ from itertools import product
 import pytest
 import torch
 
-from lasgd.core.model.fragment_state import MOVES, FragmentState, ResidualState
-from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.tensors.fragment_views import FragmentViews
+from lasgd.averaging.model.fragment_state import MOVES, FragmentState, ResidualState
+from lasgd.averaging.tensors.flat_layout import FlatLayout
+from lasgd.averaging.tensors.fragment_views import FragmentViews
 from lasgd.errors import InternalError
 from scripted_driver import Point
 

@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
-from lasgd.core.collectives.requests import AllReduceResult, FailedResponse
-from lasgd.core.model.fragment_state import ResidualState
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceResult, FailedResponse
+from lasgd.averaging.model.fragment_state import ResidualState
+from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.errors import ConfigurationError
 from scripted_driver import Point, Ranks, towards, vector
 

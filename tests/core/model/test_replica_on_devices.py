@@ -17,19 +17,19 @@ import torch
 from torch import nn
 
 import simulated_device
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.codecs import find_codec
-from lasgd.core.collectives.compressed_all_reduce import add_update
-from lasgd.core.collectives.requests import AllReduceMean, AllReduceResult
-from lasgd.core.model.replica import Replica
-from lasgd.core.model.write_detector import WriteDetector
-from lasgd.core.status.header import HEADER_COLUMNS, RankStatusField
-from lasgd.core.status.rank_counters import RankCounters
-from lasgd.core.tensors import stream_fences
-from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.tensors.host_fallback import HostFallback
+from lasgd.averaging.compression.codecs import find_codec
+from lasgd.averaging.compression.compressed_all_reduce import add_update
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
+from lasgd.averaging.interface.status import HEADER_COLUMNS, RankStatusField
+from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.model.write_detector import WriteDetector
+from lasgd.averaging.reducer import CompressingAverager
+from lasgd.averaging.tensors import stream_fences
+from lasgd.averaging.tensors.flat_layout import FlatLayout
+from lasgd.averaging.tensors.host_fallback import HostFallback
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import PeerError
-from lasgd.runtime.engine.averager import CompressingAverager
 from lasgd.system import devices
 from simulated_devices import on_devices
 

@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 import simulated_device
-from lasgd.core.model import fingerprints
-from lasgd.core.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule
-from lasgd.core.model.write_detector import WriteDetector
-from lasgd.core.status.rank_counters import RankCounters
-from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.scales import AgreedScales
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.model import fingerprints
+from lasgd.averaging.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule
+from lasgd.averaging.model.write_detector import WriteDetector
+from lasgd.averaging.tensors.flat_layout import FlatLayout
+from lasgd.averaging.update_rule.scales import AgreedScales
 from simulated_devices import on_devices
 
 

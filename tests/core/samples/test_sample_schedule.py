@@ -14,11 +14,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lasgd.core.samples.ranges import count, covered_prefix, split, subtract, union
-from lasgd.core.samples.schedule import MAX_PAUSE_S, SampleSchedule, check_datasets
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.elastic.data.shared_samples import SampleCursor
+from lasgd.elastic.state.ranges import count, covered_prefix, split, subtract, union
+from lasgd.elastic.state.schedule import MAX_PAUSE_S, SampleSchedule, check_datasets
 from lasgd.errors import DataError
-from lasgd.runtime.data.shared_samples import SampleCursor
 
 
 @dataclass

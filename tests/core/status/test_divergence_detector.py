@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.health import MAX_DRIFT_GROWTH, DivergenceDetector
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.model.health import MAX_DRIFT_GROWTH, DivergenceDetector
+from lasgd.averaging.model.replica import Replica
 
 
 def watched(drifts: list[float], steps: list[int] | None = None) -> list[bool]:

@@ -12,12 +12,12 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.header import RankStatusField
-from lasgd.core.status.health import Health
-from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
-from lasgd.core.status.weighting import MAX_LR_SCALE, SpeedWeighting
+from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags
+from lasgd.averaging.interface.status import RankStatusField
+from lasgd.averaging.model.health import Health
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.state.weighting import MAX_LR_SCALE, SpeedWeighting
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank

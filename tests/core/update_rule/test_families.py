@@ -7,8 +7,8 @@ import torch
 
 import lasgd
 from helpers import small_model, wait_all
-from lasgd.core.update_rule import families
-from lasgd.core.update_rule.families import CLASSES, VARIABLE, find_family
+from lasgd.averaging.update_rule import families
+from lasgd.averaging.update_rule.families import CLASSES, VARIABLE, find_family
 from lasgd.errors import ConfigurationError
 from scripted_network import ScriptedNetwork
 

@@ -11,9 +11,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import optim
 
-from lasgd.core.update_rule import families
-from lasgd.core.update_rule.hyperparameters import Conditions, choose_round_steps, derive_update
-from lasgd.runtime.optimizer.override import HyperparameterOverride
+from lasgd.averaging.optimizer.override import HyperparameterOverride
+from lasgd.averaging.update_rule import families
+from lasgd.averaging.update_rule.hyperparameters import (
+    Conditions,
+    choose_round_steps,
+    derive_update,
+)
 
 EIGHT = Conditions(ranks=8, members=8)
 REGIMES = {

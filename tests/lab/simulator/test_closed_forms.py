@@ -37,8 +37,8 @@ import pytest
 import torch
 from test_cluster import Descent, Run, points
 
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.model.replica import Replica
 from scripted_driver import Point
 
 STARTS, TARGETS = np.array([0.3, -1.0, 2.0, 0.9]), np.array([-2.0, 0.5, 4.5, 1.0])

@@ -12,11 +12,11 @@ import torch
 from idle_ranks import Idle, idle_replica
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import AllReduceMean
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceMean
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import InternalError
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
@@ -192,7 +192,7 @@ def test_a_cluster_that_has_run_is_gone_when_it_is_unreferenced(algorithm):
 
 
 def _five_steps(replica, run_state):
-    from lasgd.core.collectives.requests import ComputeGradient, StepOptimizer
+    from lasgd.averaging.interface.requests import ComputeGradient, StepOptimizer
 
     for _ in range(5):
         yield ComputeGradient()

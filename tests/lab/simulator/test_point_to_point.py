@@ -15,9 +15,7 @@ from hypothesis import strategies as st
 
 from idle_ranks import Idle, idle_replica
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core import subroutines
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     ComputeGradient,
     MessageChannel,
     Receive,
@@ -27,6 +25,8 @@ from lasgd.core.collectives.requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
+from lasgd.core import subroutines
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import InternalError
 from lasgd.lab.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster

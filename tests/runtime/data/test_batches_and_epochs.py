@@ -13,11 +13,11 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Te
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.elastic.data.batch_iterator import WARN_AFTER_BATCHES, BatchIterator
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.data.batch_iterator import WARN_AFTER_BATCHES, BatchIterator
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork
 

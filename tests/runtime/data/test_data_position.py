@@ -21,8 +21,8 @@ from tqdm import tqdm
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, wait_all
+from lasgd.elastic.loop.usage_checks import LocalScheduleCheck
 from lasgd.errors import ConfigurationError, DataError
-from lasgd.runtime.usage_checks import LocalScheduleCheck
 from scripted_network import ScriptedNetwork
 from training_runs import wait_until
 

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 import lasgd
-from lasgd.core.status.header import HEADER_COLUMNS
+from lasgd.averaging.interface.status import HEADER_COLUMNS
 from lasgd.errors import LasgdError
 from ports import free_port
 from replica_digests import wait_identical

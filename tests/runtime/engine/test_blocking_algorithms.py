@@ -19,7 +19,7 @@ from helpers import (
     until_finished,
     values,
 )
-from lasgd.core.agreement.end_plan import EndReason
+from lasgd.elastic.state.end_plan import EndReason
 from lasgd.errors import ConfigurationError, PeerError
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices

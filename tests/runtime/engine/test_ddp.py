@@ -16,8 +16,8 @@ from torch import nn
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, train_step, values, wait_all
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.elastic.state.end_plan import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError, InternalError, PeerError
 from lasgd.lab.emulation.cluster.spec import Link
 from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink

@@ -20,7 +20,7 @@ import lasgd
 from faults.schedule import Fault
 from faults.scripts import Machine, run_script
 from helpers import slow
-from lasgd.core.model.recovery import Recovery
+from lasgd.averaging.model.recovery import Recovery
 from simulated_device import current_device
 from simulated_devices import also_on_devices
 

@@ -11,10 +11,10 @@ from torch import nn
 
 import lasgd
 from faults.scripts import Machine, run_script
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.status.header import HEADER_COLUMNS, RankStatusField
-from lasgd.runtime.monitoring.round_warnings import RoundWarnings, expected_speedup
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.interface.status import HEADER_COLUMNS, RankStatusField
+from lasgd.elastic.monitoring.round_warnings import RoundWarnings, expected_speedup
+from lasgd.elastic.state.shared_state import SharedRunState
 
 LR = 1e-3
 ADVICE = "the link is too slow for this run"

@@ -23,13 +23,13 @@ from helpers import (
 )
 from lasgd.algorithms import registry
 from lasgd.algorithms.baselines import osgp
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import MessageChannel, Receive, StopResponse
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.algorithms.drivers.p2p_worker import P2PWorker
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import MessageChannel, Receive, StopResponse
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, InternalError, PeerError
-from lasgd.runtime.engine.p2p_worker import P2PWorker
 from lasgd.runtime.engine.rank_context import RankContext
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices

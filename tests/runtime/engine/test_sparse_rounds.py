@@ -13,9 +13,9 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, raise_any, wait_all
-from lasgd.core.agreement import end_plan
-from lasgd.core.collectives.compressed_all_reduce import CompressedRound
-from lasgd.core.collectives.controller import CommunicationController
+from lasgd.averaging.compression.compressed_all_reduce import CompressedRound
+from lasgd.averaging.compression.controller import CommunicationController
+from lasgd.elastic.state import end_plan
 from lasgd.errors import PeerError
 from lasgd.network.rendezvous.broadcast import _wait_forwarded
 from scripted_network import ScriptedNetwork, ScriptedTransport

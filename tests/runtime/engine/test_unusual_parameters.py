@@ -13,7 +13,7 @@ from torch import nn
 
 import lasgd
 from faults.scripts import Machine, run_script
-from lasgd.core.update_rule.hyperparameters import NOISE_EXPONENT
+from lasgd.averaging.update_rule.hyperparameters import NOISE_EXPONENT
 
 STEPS = 60
 

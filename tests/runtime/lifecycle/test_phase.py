@@ -6,10 +6,10 @@ import itertools
 
 import pytest
 
-from lasgd.core.agreement.run_state import SharedRunState
+from lasgd.averaging.state import lifecycle as phase
+from lasgd.averaging.state.lifecycle import MOVES, LifecyclePhase, RunLifecycle
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import InternalError, PeerError
-from lasgd.runtime.lifecycle import phase
-from lasgd.runtime.lifecycle.phase import MOVES, LifecyclePhase, RunLifecycle
 
 EVENTS = ("start", "agree_end", "average", "fail", "close")
 

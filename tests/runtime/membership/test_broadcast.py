@@ -12,9 +12,9 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, raise_any, train_step, values, wait_all, write_state
+from lasgd.elastic.checkpoint.transfer import wait_newest
 from lasgd.errors import PeerError
 from lasgd.network.rendezvous.broadcast import MIN_CHUNK_BYTES, TransferProgress, wait_broadcast
-from lasgd.storage.checkpoint.transfer import wait_newest
 from scripted_network import ScriptedNetwork, ScriptedTransport
 
 

@@ -12,16 +12,16 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import AllReduceMean, AllReduceResult
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.header import RankStatusField
-from lasgd.core.status.health import Health
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
+from lasgd.averaging.interface.status import RankStatusField
+from lasgd.averaging.model.health import Health
+from lasgd.averaging.model.replica import Replica
 from lasgd.core.subroutines import final_average
+from lasgd.elastic.membership.manager import MembershipManager
+from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import PeerError
-from lasgd.runtime.membership.manager import MembershipManager
 
 WAIT_S = 20.0
 

@@ -18,21 +18,21 @@ from torch import nn
 
 import lasgd
 from helpers import LIMIT_S, train_step, values
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import FailedResponse
-from lasgd.core.status.health import Health
+from lasgd.averaging.interface.requests import FailedResponse
+from lasgd.averaging.model.health import Health
+from lasgd.elastic.checkpoint import transfer
 from lasgd.elastic.lighthouse import membership_service
 from lasgd.elastic.lighthouse.client import LighthouseRendezvous
 from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.elastic.membership.frozen_weights import _wait_responsive
+from lasgd.elastic.membership.manager import MembershipManager
+from lasgd.elastic.run_files import CheckpointedRunFiles
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import PeerError
 from lasgd.network.messaging.messenger import Contact
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
 from lasgd.network.rendezvous import broadcast
-from lasgd.runtime.membership.frozen_weights import _wait_responsive
-from lasgd.runtime.membership.manager import MembershipManager
-from lasgd.storage.checkpoint import transfer
-from lasgd.storage.run_files import CheckpointedRunFiles
 from messengers import messengers
 from training_runs import wait_until
 
@@ -196,7 +196,7 @@ def test_a_returning_rank_restores_the_model_if_the_only_other_rank_gets_nan(mon
 
     monkeypatch.setattr(MembershipManager, "wait_mean", failing)
     monkeypatch.setattr(SharedRunState, "set_members", poisoning)
-    monkeypatch.setattr("lasgd.core.agreement.members.MAX_STEPS_ALONE", 10**9)
+    monkeypatch.setattr("lasgd.elastic.state.members.MAX_STEPS_ALONE", 10**9)
     with elastic_run(monkeypatch, 2) as run:
         for rank in run.start(0, 0, wire=wire):
             rank.wait_training(30)
@@ -225,8 +225,8 @@ def test_a_joining_rank_gets_the_frozen_weights_from_another_member_if_its_sende
 
 @pytest.mark.slow
 def test_a_rank_joins_sparse_rounds_and_all_end_with_the_latest_mean(monkeypatch, fp32_rounds):
-    monkeypatch.setattr("lasgd.core.agreement.end_plan.MIN_END_S", 0.0)
-    monkeypatch.setattr("lasgd.core.agreement.end_plan.END_SHARE", 0.0)
+    monkeypatch.setattr("lasgd.elastic.state.end_plan.MIN_END_S", 0.0)
+    monkeypatch.setattr("lasgd.elastic.state.end_plan.END_SHARE", 0.0)
     with elastic_run(monkeypatch, 2) as run:
         for rank in run.start(0, 0, wire="sparse"):
             rank.wait_training()

@@ -14,9 +14,9 @@ from torch import nn
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, batch, raise_any, small_model, wait_all
-from lasgd.core.status.header import HEADER_COLUMNS, RankMetricField
-from lasgd.core.status.rank_counters import RankCounters
-from lasgd.runtime.usage_checks import DuplicateBatchDetector
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.status import HEADER_COLUMNS, RankMetricField
+from lasgd.elastic.loop.usage_checks import DuplicateBatchDetector
 from scripted_network import ScriptedNetwork
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
-from lasgd.runtime.monitoring.watchdogs import ParentWatchdog
+from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags
+from lasgd.elastic.monitoring.watchdogs import ParentWatchdog
 
 
 @pytest.mark.parametrize("is_elastic", [False, True])

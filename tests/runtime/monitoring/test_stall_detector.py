@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from helpers import LIMIT_S, raise_any, run_attached, train_step
-from lasgd.core.status.header import HEADER_COLUMNS, RankStatusField
-from lasgd.runtime.monitoring import watchdogs
-from lasgd.runtime.monitoring.watchdogs import MIN_STALL_S, StallDetector
+from lasgd.averaging.interface.status import HEADER_COLUMNS, RankStatusField
+from lasgd.elastic.monitoring import watchdogs
+from lasgd.elastic.monitoring.watchdogs import MIN_STALL_S, StallDetector
 
 RANKS = range(3)
 

@@ -11,9 +11,9 @@ import pytest
 import torch
 
 from helpers import LIMIT_S, alone, raise_any, run_attached, small_model, train_step
-from lasgd.core.status.header import HEADER_COLUMNS, STATISTIC_COLUMNS, RankStatusField
-from lasgd.runtime.monitoring import stats as module
-from lasgd.runtime.monitoring.stats import RankStatusHistory, TrainingStats
+from lasgd.averaging.interface.status import HEADER_COLUMNS, STATISTIC_COLUMNS, RankStatusField
+from lasgd.elastic.monitoring import stats as module
+from lasgd.elastic.monitoring.stats import RankStatusHistory, TrainingStats
 
 
 def header(*rows: dict) -> torch.Tensor:

@@ -14,9 +14,9 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.config import AveragingConfig
-from lasgd.core.status.header import HEADER_COLUMNS
-from lasgd.core.status.health import Health
+from lasgd.averaging.interface.status import HEADER_COLUMNS
+from lasgd.averaging.model.health import Health
+from lasgd.elastic.state.config import AveragingConfig
 from lasgd.runtime.nodes.role_selection import NodeFollower
 from lasgd.system import host
 from ports import free_port
@@ -54,7 +54,7 @@ def train(rank: int, port: int, folder: str, wire: str) -> None:
     from torch.nn.parallel import DistributedDataParallel
 
     import lasgd
-    from lasgd.core.agreement import end_plan
+    from lasgd.elastic.state import end_plan
 
     # as on a slow link, sparse rounds end without an exact average
     end_plan.MIN_END_S = end_plan.END_SHARE = 0.0

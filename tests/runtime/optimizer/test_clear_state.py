@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.runtime.optimizer.step_hooks import clear_state
+from lasgd.averaging.optimizer.step_hooks import clear_state
 
 
 @pytest.mark.parametrize("count", [7, torch.tensor([7])], ids=["number", "tensor"])

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch.nn.utils import clip_grad_norm_
 
-from lasgd.core.update_rule.hyperparameters import Conditions
-from lasgd.runtime.optimizer.override import HyperparameterOverride
+from lasgd.averaging.optimizer.override import HyperparameterOverride
+from lasgd.averaging.update_rule.hyperparameters import Conditions
 
 
 class ClippingSgd(torch.optim.SGD):

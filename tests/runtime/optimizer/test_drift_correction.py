@@ -9,14 +9,14 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.model.hooks import ReplicaHooks
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.header import header_row
-from lasgd.core.status.health import Health
-from lasgd.core.status.rank_counters import RankCounters, RankRequestFlags
-from lasgd.core.status.weighting import ShardWeighting
-from lasgd.runtime.optimizer.drift_correction import DriftCorrection
+from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.interface.status import header_row
+from lasgd.averaging.model.health import Health
+from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.loop.drift_correction import DriftCorrection
+from lasgd.elastic.state.weighting import ShardWeighting
 
 # Each element is steep on one rank and flat on the other, which Adam's own normalization cannot
 # see.

@@ -7,8 +7,8 @@ import torch
 
 import lasgd
 from faults.scripts import Machine, run_script
-from lasgd.core.update_rule.hyperparameters import Conditions
-from lasgd.runtime.optimizer.override import HyperparameterOverride
+from lasgd.averaging.optimizer.override import HyperparameterOverride
+from lasgd.averaging.update_rule.hyperparameters import Conditions
 
 CONDITIONS = Conditions(ranks=8, members=8)
 MOMENTUM = 0.75

@@ -23,11 +23,11 @@ from helpers import (
     train_step,
     wait_all,
 )
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.collectives.requests import AllReduceResult
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.optimizer.override import MAX_BYPASSED_STEPS
+from lasgd.averaging.optimizer.step_hooks import WARN_AFTER_STEPS
+from lasgd.elastic.state.end_plan import EndReason
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.optimizer.override import MAX_BYPASSED_STEPS
-from lasgd.runtime.optimizer.step_hooks import WARN_AFTER_STEPS
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork
 

@@ -16,7 +16,7 @@ from torch import nn
 import lasgd
 import optimizer_tasks as tasks
 from helpers import raise_any, record_resets, small_model, train_step, values, wait_all
-from lasgd.core.collectives.requests import AllReduceResult
+from lasgd.averaging.interface.requests import AllReduceResult
 from lasgd.errors import ConfigurationError
 from scripted_network import ScriptedNetwork
 

@@ -7,9 +7,9 @@ import copy
 import pytest
 import torch
 
-from lasgd.core.update_rule.hyperparameters import NOISE_EXPONENT, Conditions
+from lasgd.averaging.optimizer.override import HyperparameterOverride
+from lasgd.averaging.update_rule.hyperparameters import NOISE_EXPONENT, Conditions
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.optimizer.override import HyperparameterOverride
 
 CONDITIONS = Conditions(ranks=2 ** (1 / NOISE_EXPONENT), members=8)
 """So many ranks that Adam's steps are twice as long."""

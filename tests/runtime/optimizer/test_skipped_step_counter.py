@@ -7,7 +7,7 @@ import math
 import torch
 
 import simulated_device
-from lasgd.runtime.optimizer.step_hooks import SkippedStepCounter
+from lasgd.averaging.optimizer.step_hooks import SkippedStepCounter
 from simulated_devices import on_devices
 
 

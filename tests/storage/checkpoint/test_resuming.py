@@ -17,9 +17,9 @@ from torch.utils.data import DataLoader
 import lasgd
 from attach_options import attach_arguments
 from helpers import LIMIT_S, alone, raise_any, slow, small_model, train_step, values, wait_all
+from lasgd.elastic.checkpoint import saving, transfer
+from lasgd.elastic.checkpoint.file_format import read_newest
 from lasgd.records.folder.versions import find_checkpoints
-from lasgd.storage.checkpoint import saving, transfer
-from lasgd.storage.checkpoint.file_format import read_newest
 from scripted_network import ScriptedNetwork
 from simulated_devices import also_on_devices
 

@@ -14,14 +14,14 @@ import torch
 from safetensors.torch import load_file
 
 from helpers import write_state
-from lasgd.errors import ConfigurationError, LasgdError
-from lasgd.records.folder.model_file import save_tensors
-from lasgd.storage.checkpoint.file_format import (
+from lasgd.elastic.checkpoint.file_format import (
     decode_state,
     encode_state,
     read_checkpoint,
     read_newest,
 )
+from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.records.folder.model_file import save_tensors
 
 
 def names(folder: Path) -> list[str]:

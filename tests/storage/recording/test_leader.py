@@ -12,16 +12,16 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, until_finished, wait_all
-from lasgd.core.agreement.members import MembershipChange
 from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.elastic.loop.training_run import Leadership
+from lasgd.elastic.recording.rank_reports import member_events
+from lasgd.elastic.state.members import MembershipChange
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
 from lasgd.records.folder.lock import RankFolderLock, lock_folder
 from lasgd.records.folder.records import read_lines, read_run
 from lasgd.records.trackers import TrackerSink
-from lasgd.runtime.training_loop import Leadership
-from lasgd.storage.recording.rank_reports import member_events
 from scripted_network import ScriptedNetwork
 
 

@@ -17,10 +17,10 @@ import pytest
 import lasgd
 from lasgd.commands.app import main
 from lasgd.commands.options import read_resumed_settings
+from lasgd.elastic.checkpoint.file_format import read_newest
 from lasgd.lab.recipe.settings import TrainSettings
 from lasgd.records.folder.records import read_json, read_lines, read_run
 from lasgd.records.folder.versions import FORMAT_VERSION, VERSION_KEY
-from lasgd.storage.checkpoint.file_format import read_newest
 from stored_runs import MODEL, PREDICT, train_attached, write_pictures
 from training_runs import Command, finished, running, saved_samples
 

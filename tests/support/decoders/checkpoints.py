@@ -13,8 +13,8 @@ from safetensors import safe_open
 from decoders.network import Process
 from decoders.target import Target
 from helpers import write_state
+from lasgd.elastic.checkpoint import file_format
 from lasgd.records.folder.model_file import save_tensors
-from lasgd.storage.checkpoint import file_format
 
 STATE = {"dense": torch.ones(2), 0: (1.5, Counter("a")), "sparse": [torch.eye(2).to_sparse()]}
 

@@ -17,13 +17,16 @@ import torch
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.core.status.rank_counters import RankCounters
-from lasgd.core.update_rule.scales import MAX_EXPONENT, AgreedScales
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.update_rule.scales import MAX_EXPONENT, AgreedScales
 from lasgd.ddp.checks.call_order import Position, find_conflict
 from lasgd.ddp.checks.lockstep import Resumed, Status, find_disagreement
 from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.choice.timing import IterationTimes
+from lasgd.elastic.checkpoint import transfer
+from lasgd.elastic.membership.initial_sync import compare_details
+from lasgd.elastic.recording.rank_reports import RankReport, rank_record
 from lasgd.launcher.ddp.attempts import AttemptRegistry, AttemptReport, Offer, Outcome, RunSettings
 from lasgd.network.messaging.key_value_service import RequestRejected
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION, decode, encode
@@ -35,9 +38,6 @@ from lasgd.network.rendezvous.broadcast import (
 )
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.records.folder import timeline
-from lasgd.runtime.membership.initial_sync import compare_details
-from lasgd.storage.checkpoint import transfer
-from lasgd.storage.recording.rank_reports import RankReport, rank_record
 
 FREE_BYTES = 2**16
 

@@ -30,6 +30,7 @@ from decoders.target import (
 from lasgd.elastic.lighthouse import client as lighthouse_client
 from lasgd.elastic.lighthouse.membership_messages import allocate_rank
 from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.elastic.membership.frozen_weights import decode_request
 from lasgd.launcher.elastic.run_outcome import ElasticRegistry, ElasticReport, ElasticStatus
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.network.messaging.key_value_service import RequestRejected
@@ -53,7 +54,6 @@ from lasgd.network.messaging.store_server import (
     RequestDispatcher,
     join_frames,
 )
-from lasgd.runtime.membership.frozen_weights import decode_request
 
 SECRET = Secret("0123456789abcdef" * 4)
 OWN, PEER = Contact("aa" * 8, "10.0.0.1:5000", "a"), Contact("bb" * 8, "[fd00::2]:5000", "b")

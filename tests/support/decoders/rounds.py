@@ -15,14 +15,21 @@ import torch
 
 from decoders.network import OWN, PEER, Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
-from lasgd.core.agreement.members import MemberSyncState, plan_transition
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
-from lasgd.core.collectives.requests import AllReduceResult
-from lasgd.core.samples import schedule as sample_schedule
-from lasgd.core.samples.schedule import SamplerReport, SampleSchedule
-from lasgd.core.status.header import HEADER_COLUMNS, SAMPLER_COLUMN, RankStatusField, check_header
-from lasgd.core.status.weighting import ShardWeighting
+from lasgd.averaging.compression.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, find_codec
+from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.interface.status import (
+    HEADER_COLUMNS,
+    SAMPLER_COLUMN,
+    RankStatusField,
+    check_header,
+)
+from lasgd.elastic.membership.manager import MemberReport, decode_reports, decode_run_state
+from lasgd.elastic.monitoring.stats import _rank_stats
+from lasgd.elastic.state import schedule as sample_schedule
+from lasgd.elastic.state.members import MemberSyncState, plan_transition
+from lasgd.elastic.state.schedule import SamplerReport, SampleSchedule
+from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.state.weighting import ShardWeighting
 from lasgd.errors import PeerError
 from lasgd.network.messaging.message_stream import Message
 from lasgd.network.messaging.messenger import LinkStatus
@@ -30,8 +37,6 @@ from lasgd.network.messaging.protocol import decode, encode, require
 from lasgd.network.transport import p2p
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.zeromq import ZmqTransport
-from lasgd.runtime.membership.manager import MemberReport, decode_reports, decode_run_state
-from lasgd.runtime.monitoring.stats import _rank_stats
 
 DATASET = (100, 7)
 

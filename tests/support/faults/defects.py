@@ -10,11 +10,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from unittest import mock
 
-from lasgd.core.agreement import members
-from lasgd.core.agreement.members import MemberSyncState, RunMembership
-from lasgd.core.model.replica import Replica
-from lasgd.runtime.membership.manager import Departure
-from lasgd.runtime.training_loop import RankRuntime
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.loop.training_run import RankRuntime
+from lasgd.elastic.membership.manager import Departure
+from lasgd.elastic.state import members
+from lasgd.elastic.state.members import MemberSyncState, RunMembership
 
 Patch = contextlib.AbstractContextManager
 

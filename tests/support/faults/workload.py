@@ -21,7 +21,7 @@ import numpy as np
 import torch
 
 import lasgd
-from lasgd.storage.checkpoint.file_format import read_newest
+from lasgd.elastic.checkpoint.file_format import read_newest
 from simulated_device import current_device, on_host
 
 MAX_PROCESSES = 32

@@ -28,8 +28,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from lasgd.algorithms.baselines import osgp, topology
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     MessageChannel,
     Receive,
     Requests,
@@ -37,8 +36,9 @@ from lasgd.core.collectives.requests import (
     StopResponse,
     WaitNextGossip,
 )
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
 from lasgd.core.subroutines import WeightedMean
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 @dataclass(frozen=True)

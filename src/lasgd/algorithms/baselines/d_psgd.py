@@ -19,8 +19,7 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 
 from lasgd.algorithms.baselines import topology
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     AllReduceInput,
     Answer,
     ComputeGradient,
@@ -32,8 +31,9 @@ from lasgd.core.collectives.requests import (
     StepOptimizer,
     StopResponse,
 )
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
 from lasgd.core.subroutines import WeightedMean, final_average
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 @dataclass(frozen=True)

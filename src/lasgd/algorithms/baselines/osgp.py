@@ -20,8 +20,7 @@ from __future__ import annotations
 from itertools import count
 
 from lasgd.algorithms.baselines.sgp import AlgorithmSettings, push_sum
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     ComputeGradient,
     MessageChannel,
     Requests,
@@ -30,8 +29,9 @@ from lasgd.core.collectives.requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
 from lasgd.core.subroutines import final_average
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:

@@ -24,8 +24,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     AllReduceResult,
     ComputeGradient,
     MessageChannel,
@@ -36,8 +35,9 @@ from lasgd.core.collectives.requests import (
     StopResponse,
     WaitGossipEnd,
 )
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
 from lasgd.core.subroutines import final_average, local_steps
+from lasgd.elastic.state.shared_state import SharedRunState
 
 SERVER = 0
 """The rank that runs the parameter server in a background thread."""

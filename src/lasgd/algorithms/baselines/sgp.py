@@ -22,8 +22,7 @@ from dataclasses import dataclass
 from itertools import count
 
 from lasgd.algorithms.baselines import topology
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     AllReduceInput,
     Answer,
     MessageChannel,
@@ -33,8 +32,9 @@ from lasgd.core.collectives.requests import (
     Send,
     StopResponse,
 )
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.model.replica import Replica
 from lasgd.core.subroutines import WeightedMean, final_average, local_steps
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 @dataclass(frozen=True)

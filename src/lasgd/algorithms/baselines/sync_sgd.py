@@ -20,9 +20,14 @@ to all.
 
 from __future__ import annotations
 
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import AllReduceMean, ComputeGradient, Requests, StepOptimizer
-from lasgd.core.model.replica import Replica
+from lasgd.averaging.interface.requests import (
+    AllReduceMean,
+    ComputeGradient,
+    Requests,
+    StepOptimizer,
+)
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.shared_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -20,18 +20,18 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from lasgd.core.update_rule import families
+from lasgd.averaging.optimizer.override import has_known_step, has_torch_step
+from lasgd.averaging.optimizer.step_hooks import (
+    find_instances,
+    optimizer_parameters,
+    wrap_closure,
+)
+from lasgd.averaging.update_rule import families
 from lasgd.ddp.checks.call_order import CallLog
 from lasgd.ddp.checks.lockstep import LEAD, Resumed, Status
 from lasgd.ddp.checks.skips import SkipWatch
 from lasgd.ddp.checks.unaveraged import ChangeWatch
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.optimizer.override import has_known_step, has_torch_step
-from lasgd.runtime.optimizer.step_hooks import (
-    find_instances,
-    optimizer_parameters,
-    wrap_closure,
-)
 from lasgd.system.torch_distributed import count_collectives, count_default_collectives
 
 MAX_PASSES_PER_STEP = 256

@@ -16,8 +16,8 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from lasgd.config import MAX_TIMEOUT_S
 from lasgd.ddp.checks.lockstep import LEAD
+from lasgd.elastic.state.config import MAX_TIMEOUT_S
 from lasgd.network.messaging.protocol import decode, encode
 from lasgd.network.transport.peers import Peers
 from lasgd.system.devices import HostCopy

@@ -15,28 +15,28 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.config import MAX_TIMEOUT_S, AveragingConfig
-from lasgd.core.tensors.flat_layout import FlatLayout
-from lasgd.core.update_rule.families import VARIABLE, family_of
+from lasgd.averaging.optimizer.override import has_torch_step
+from lasgd.averaging.optimizer.step_hooks import (
+    check_optimizers,
+    optimizer_parameters,
+)
+from lasgd.averaging.tensors.flat_layout import FlatLayout
+from lasgd.averaging.update_rule.families import VARIABLE, family_of
 from lasgd.ddp.checks.lockstep import Status
 from lasgd.ddp.checks.unaveraged import ChangeWatch, read_buffer
 from lasgd.ddp.choice.link_share import LinkShare
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.elastic.loop.plan import RunArguments
+from lasgd.elastic.loop.role import Role
+from lasgd.elastic.state.config import MAX_TIMEOUT_S, AveragingConfig
 from lasgd.errors import ConfigurationError
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.gloo import GlooTransport
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.zeromq import ZmqTransport
 from lasgd.runtime.construction import wait_workers
-from lasgd.runtime.nodes.role import Role
 from lasgd.runtime.nodes.role_selection import wait_node_role
-from lasgd.runtime.optimizer.override import has_torch_step
-from lasgd.runtime.optimizer.step_hooks import (
-    check_optimizers,
-    optimizer_parameters,
-)
-from lasgd.runtime.run_plan import RunArguments
 from lasgd.runtime.workers import RankWorkers
 from lasgd.system.output import report
 from lasgd.system.torch_distributed import is_dtensor, local_tensor

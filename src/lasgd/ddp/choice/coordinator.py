@@ -17,6 +17,7 @@ from zlib import crc32
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.ddp.checks import optimizers
 from lasgd.ddp.checks.call_order import CallLog
 from lasgd.ddp.checks.lockstep import LEAD, Collator, Lockstep, Status
@@ -35,7 +36,6 @@ from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count, Seconds
-from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
 from lasgd.runtime.workers import CAPTURED_STEP
 from lasgd.system.devices import is_capturing
 from lasgd.system.user_input import read_variable

@@ -12,10 +12,10 @@ from torch._utils import _take_tensors
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
+from lasgd.averaging.optimizer.override import has_torch_step
+from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.network.messaging.protocol import Label, require
-from lasgd.runtime.optimizer.override import has_torch_step
-from lasgd.runtime.optimizer.step_hooks import optimizer_parameters
 from lasgd.system.torch_distributed import local_tensor, plain_parts
 
 BUCKET_BYTES = 2**26

@@ -14,7 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.futures import Future
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.core.tensors.flat_layout import is_singular_vector
+from lasgd.averaging.tensors.flat_layout import is_singular_vector
 from lasgd.ddp.checks.unaveraged import read_buffer
 from lasgd.ddp.ranks.handshake import Handshake
 from lasgd.system.devices import CPU, is_capturing

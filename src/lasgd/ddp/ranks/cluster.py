@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.config import MAX_TIMEOUT_S
 from lasgd.ddp.ranks.handshake import Handshake
+from lasgd.elastic.state.config import MAX_TIMEOUT_S
 from lasgd.errors import PeerError
 from lasgd.network.backend.process_group import LoneGroup
 from lasgd.network.backend.rank_environment import Launch

@@ -6,14 +6,14 @@ import importlib.util
 import os
 from typing import Any
 
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
 from lasgd.ddp.reporting.monitor import Monitor
+from lasgd.elastic.recording.recorder import ProgressRecorder
 from lasgd.errors import LasgdError
 from lasgd.records.folder.records import RunRecord, Status, environment, write_run
 from lasgd.records.folder.reuse import set_aside_earlier_run
 from lasgd.records.metrics_logger import MetricsLogger
 from lasgd.records.trackers import TrackerSink, check_trackers
-from lasgd.storage.recording.recorder import ProgressRecorder
 from lasgd.system.user_input import split_choices, trim
 
 

@@ -13,13 +13,13 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.config import AveragingConfig
-from lasgd.core.update_rule import families
+from lasgd.averaging.update_rule import families
 from lasgd.ddp.checks.norms import scale_returned_norms
 from lasgd.ddp.choice.coordinator import Coordinator
 from lasgd.ddp.choice.reduction import DdpReduction
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import Handshake
+from lasgd.elastic.state.config import AveragingConfig
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.system.devices import is_out_of_memory
 from lasgd.system.output import report

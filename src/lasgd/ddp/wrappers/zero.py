@@ -19,7 +19,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.core.update_rule.families import find_family
+from lasgd.averaging.optimizer.step_hooks import CopySafeHook
+from lasgd.averaging.update_rule.families import find_family
 from lasgd.ddp.checks import marks
 from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
@@ -27,7 +28,6 @@ from lasgd.ddp.wrappers import zero_checkpoints, zero_writes
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.optimizer.step_hooks import CopySafeHook
 
 RELEASES = (0, 16), (0, 20)
 """The first and the last tested release. The adapter relies on names that are not public."""

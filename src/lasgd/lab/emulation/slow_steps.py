@@ -14,13 +14,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from lasgd.config import AveragingConfig
-from lasgd.core.status.rank_counters import RECENT_STEPS
+from lasgd.averaging.interface.rank_counters import RECENT_STEPS
+from lasgd.elastic.handle import Averaging
+from lasgd.elastic.state.config import AveragingConfig
 from lasgd.errors import InternalError
 from lasgd.lab.emulation.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
 from lasgd.launcher.processes.rank_main import SUPERVISOR_PID_VARIABLE
-from lasgd.runtime.averaging import Averaging
 from lasgd.system import devices
 
 

@@ -8,19 +8,19 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.codecs import Codec
-from lasgd.core.collectives.compressed_all_reduce import (
+from lasgd.averaging.compression.codecs import Codec
+from lasgd.averaging.compression.compressed_all_reduce import (
     CompressedAllReduce,
     CompressedRound,
     chunk_blocks,
 )
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     RoundPurpose,
 )
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.lab.simulator.rank_state import SimulatedRank
 
 

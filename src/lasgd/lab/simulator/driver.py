@@ -30,9 +30,9 @@ from typing import Any
 import torch
 
 from lasgd.algorithms.registry import Algorithm, CoroutineFactory
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives import requests
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface import requests
+from lasgd.averaging.interface.rank_counters import StepTimer
+from lasgd.averaging.interface.requests import (
     AllReduceMean,
     Answer,
     ComputeGradient,
@@ -40,8 +40,8 @@ from lasgd.core.collectives.requests import (
     StepOptimizer,
     WaitNextRound,
 )
-from lasgd.core.status.header import RankStatusField, header_row
-from lasgd.core.status.rank_counters import StepTimer
+from lasgd.averaging.interface.status import RankStatusField, header_row
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import InternalError, format_ranks
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import chain
 
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     Answer,
     Receive,
     ReceivedMessage,

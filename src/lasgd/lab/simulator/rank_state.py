@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.rank_counters import IntervalCallback, RankCounters, StepTimer
+from lasgd.averaging.interface.requests import (
     AllReduceMean,
     Answer,
     Receive,
     ReceivedMessage,
     Request,
 )
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import IntervalCallback, RankCounters, StepTimer
+from lasgd.averaging.model.replica import Replica
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
 
 TimelineCallback = Callable[[int, str, float, float], None]

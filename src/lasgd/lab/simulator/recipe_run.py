@@ -19,8 +19,10 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
-from lasgd.core.agreement.end_plan import EndReason
-from lasgd.core.tensors.flat_layout import FlatLayout
+from lasgd.averaging.tensors.flat_layout import FlatLayout
+from lasgd.elastic.data.sampler import ElasticSampler
+from lasgd.elastic.recording.rank_reports import RankReport, build_record, rank_record
+from lasgd.elastic.state.end_plan import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError
 from lasgd.lab.recipe import training
 from lasgd.lab.recipe.classifier import save_classifier
@@ -41,8 +43,6 @@ from lasgd.lab.simulator.simulation import (
 from lasgd.records.folder.model_file import save_model
 from lasgd.records.folder.records import write_run
 from lasgd.records.folder.timeline import Timeline, write_chrome_trace
-from lasgd.runtime.data.sampler import ElasticSampler
-from lasgd.storage.recording.rank_reports import RankReport, build_record, rank_record
 from lasgd.system import devices
 from lasgd.system.host import available_memory_bytes, usable_cores
 from lasgd.system.output import print_line

@@ -26,18 +26,18 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.model.hooks import ReplicaHooks
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.health import WARM_UP_STEPS
-from lasgd.core.status.rank_counters import RankCounters
+from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.model.health import WARM_UP_STEPS
+from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.optimizer.override import HyperparameterOverride
+from lasgd.averaging.optimizer.step_hooks import clear_state
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, NO_OVERLAP, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank, SimulatedTrainer, TimelineCallback
-from lasgd.runtime.optimizer.override import HyperparameterOverride
-from lasgd.runtime.optimizer.step_hooks import clear_state
 
 
 @dataclass(frozen=True)

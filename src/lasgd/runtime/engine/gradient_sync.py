@@ -22,14 +22,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     FailedResponse,
 )
-from lasgd.core.model.replica import Replica
-from lasgd.core.tensors.flat_layout import Section, local_names, real_view
+from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.optimizer.step_hooks import CopySafeHook
+from lasgd.averaging.tensors.flat_layout import Section, local_names, real_view
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.rendezvous.broadcast import wait_broadcast
 from lasgd.network.transport.base import DDPProcessGroup, Transport
@@ -37,7 +38,6 @@ from lasgd.network.transport.gloo_process_group import release_process_group
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.engine.rounds import BlockingRounds
 from lasgd.runtime.lifecycle.component import RequestHandlers, RuntimeComponent
-from lasgd.runtime.optimizer.step_hooks import CopySafeHook
 from lasgd.system import devices
 
 _EMPTY = torch.empty(0)

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.config import AveragingConfig
-from lasgd.core.agreement.run_state import SharedRunState
-from lasgd.core.model.replica import Replica
-from lasgd.core.status.rank_counters import IntervalCallback, StepTimer
+from lasgd.averaging.interface.rank_counters import IntervalCallback, StepTimer
+from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.state.lifecycle import RunLifecycle
+from lasgd.elastic.data.shared_samples import SharedData
+from lasgd.elastic.monitoring.stats import RankStatusHistory
+from lasgd.elastic.state.config import AveragingConfig
+from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.network.rendezvous.group import RankGroup
-from lasgd.runtime.data.shared_samples import SharedData
-from lasgd.runtime.lifecycle.phase import RunLifecycle
-from lasgd.runtime.monitoring.stats import RankStatusHistory
 
 
 @dataclass(eq=False)

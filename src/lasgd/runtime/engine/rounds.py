@@ -16,22 +16,22 @@ from collections.abc import Callable, Iterator
 
 from torch import Tensor
 
-from lasgd.core.collectives.requests import (
+from lasgd.averaging.interface.rank_counters import RankRequestFlags
+from lasgd.averaging.interface.requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
     FailedResponse,
     RoundPurpose,
 )
-from lasgd.core.status.header import NO_SAMPLER, full_row, own_header
-from lasgd.core.status.health import Health
-from lasgd.core.status.rank_counters import RankRequestFlags
+from lasgd.averaging.interface.status import NO_SAMPLER, full_row, own_header
+from lasgd.averaging.model.health import Health
+from lasgd.averaging.reducer import Averager
+from lasgd.elastic.membership.manager import MembershipManager
+from lasgd.elastic.monitoring.round_warnings import RoundWarnings
 from lasgd.errors import InternalError, PeerError
-from lasgd.runtime.engine.averager import Averager
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RequestHandlers, RuntimeComponent
-from lasgd.runtime.membership.manager import MembershipManager
-from lasgd.runtime.monitoring.round_warnings import RoundWarnings
 
 MAX_INTERPRETER_S = 0.005
 """The longest time for which a round is assumed to hold the GIL. If the model is on a GPU, the rest

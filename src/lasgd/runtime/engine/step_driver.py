@@ -33,7 +33,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from lasgd.core.collectives.requests import Answer, ComputeGradient, Request, StepOptimizer
+from lasgd.averaging.interface.requests import Answer, ComputeGradient, Request, StepOptimizer
 from lasgd.errors import ConfigurationError, InternalError
 from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.runtime.lifecycle.component import RuntimeComponent

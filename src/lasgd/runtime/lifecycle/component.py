@@ -7,8 +7,8 @@ import threading
 from collections.abc import Callable, Generator, Mapping
 from typing import Any
 
-from lasgd.core.collectives.requests import Answer, Request
-from lasgd.runtime.lifecycle.phase import RunLifecycle
+from lasgd.averaging.interface.requests import Answer, Request
+from lasgd.averaging.state.lifecycle import RunLifecycle
 
 RequestHandlers = Mapping[type, Callable[[Any], Answer]]
 """Maps each request type of an algorithm to the function that executes it, blocking, on the

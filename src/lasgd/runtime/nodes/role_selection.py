@@ -15,17 +15,17 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.config import AveragingConfig
+from lasgd.averaging.nodes.local_group import MultiGpuNode
+from lasgd.averaging.nodes.step_sync import NodeSync
+from lasgd.elastic.data.shared_samples import BatchSplit
+from lasgd.elastic.loop.role import LoopSync, Role
+from lasgd.elastic.state.config import AveragingConfig
 from lasgd.errors import ConfigurationError
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.rendezvous.torchrun import is_single_host, single_rank, wait_peers
 from lasgd.network.transport.gloo import GlooTransport
 from lasgd.network.transport.peers import Peers
-from lasgd.runtime.data.shared_samples import BatchSplit
 from lasgd.runtime.engine.rank_context import RankContext
-from lasgd.runtime.nodes.local_group import MultiGpuNode
-from lasgd.runtime.nodes.role import LoopSync, Role
-from lasgd.runtime.nodes.step_sync import NodeSync
 from lasgd.system.devices import CPU
 
 

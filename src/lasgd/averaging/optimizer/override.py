@@ -1,0 +1,397 @@
+"""Replaces the user's hyperparameters with local values during each optimizer step.
+
+averaging/update_rule/hyperparameters.py computes the values. See docs/design/0100-one-update-rule.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from lasgd.averaging.optimizer.clipping import ClippingMonitor
+from lasgd.averaging.optimizer.objectives import ObjectiveMonitor
+from lasgd.averaging.optimizer.rare_gradients import GradientCounter
+from lasgd.averaging.optimizer.schedule_free import ScheduleFreeCorrection
+from lasgd.averaging.optimizer.step_hooks import (
+    has_closure,
+    optimizer_parameters,
+    register_step_hooks,
+    wrap_closure,
+)
+from lasgd.averaging.tensors.flat_layout import memory_key
+from lasgd.averaging.update_rule import families
+from lasgd.averaging.update_rule.hyperparameters import Conditions, Hyperparameters, derive_update
+from lasgd.errors import ConfigurationError
+from lasgd.runtime.lifecycle.component import RuntimeComponent
+
+MAX_BYPASSED_STEPS = 50
+"""How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
+legitimately."""
+
+TEMPORARY = "lasgd_temporary"
+"""The key that marks a parameter group which exists only during a step."""
+
+_GroupKey = tuple[Optimizer, int]
+_Rate = tuple[Any, int]
+"""A learning rate, and if it is a tensor, the count of its in-place operations."""
+
+
+class HyperparameterOverride(RuntimeComponent):
+    """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
+
+    Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
+
+    Some parameters need other values than their group: those that are not averaged, that the script
+    keeps writing to, or that do not always have a gradient. They form groups of their own during
+    the step, but only if `step` is that of `torch.optim`. Any other may keep state in its groups,
+    so a written parameter there takes the outer momentum from its whole group.
+    """
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        conditions: Callable[[], Conditions],
+        outer_momentum: float | None = None,
+        *,
+        on_clipping: Callable[[float], None] = lambda factor: None,
+        parameters: Mapping[str, Tensor] | None = None,
+        local: Iterable[str] = (),
+        low_precision: Sequence[bool] = (),
+    ):
+        """Registers the optimizer hooks. Raises ConfigurationError for an invalid family.
+
+        Args:
+            optimizers: The optimizers of one rank.
+            conditions: Returns the rank's conditions before every step.
+            outer_momentum: The outer momentum, if the user has chosen it.
+            on_clipping: Receives the measured factor of clipping, for later `conditions`.
+            parameters: The model's parameters by name.
+            local: The names of the parameters that are not averaged, and keep the user's values.
+            low_precision: For each group, whether it has 16 bits on any rank.
+        """
+        self._families = {optimizer: families.family_of(optimizer) for optimizer in optimizers}
+        self._read_conditions = conditions
+        self._outer_momentum = outer_momentum
+        self._on_clipping = on_clipping
+        # The model has the local shards of an optimizer's DTensors.
+        ids = {memory_key(each): id(each) for each in optimizer_parameters(optimizers)}
+        self._ids = {
+            name: ids.get(memory_key(each), id(each)) for name, each in (parameters or {}).items()
+        }
+        self._local = {self._ids[name] for name in local if name in self._ids}
+        self._bypassed_steps = 0
+        self._gradients = GradientCounter()
+        self.objectives = ObjectiveMonitor(optimizers)
+        self._schedule_free = {
+            optimizer: ScheduleFreeCorrection(optimizer)
+            for optimizer, family in self._families.items()
+            if family is families.SCHEDULE_FREE
+        }
+        # Clipping does not change the steps of an optimizer that normalizes them.
+        self._clipped = next(filter(self._is_proportional, optimizers), None)
+        self._clipping = ClippingMonitor(optimizers, self._clipped)
+        # Their first step has the user's values, in case it derives a new learning rate from them.
+        self._unobserved = {each for each in optimizers if not has_known_step(each)}
+
+        # While they are overridden: the user's values in each group, and its local learning rate.
+        self._originals: dict[Optimizer, list[tuple[dict[str, Any], _Rate]]] = {}
+        # The outer momentum that suits the latest step of each group.
+        self._momenta: dict[_GroupKey, float] = {}
+        # The group of each parameter, under both its id and its memory key.
+        self._groups: dict[Hashable, _GroupKey] = {}
+        self._group_sizes: dict[_GroupKey, int] = {}
+        keys = [(each, index) for each in optimizers for index in range(len(each.param_groups))]
+        self._low_precision = dict(zip(keys, low_precision, strict=False))
+
+        self._handles: list[RemovableHandle] = []
+        for optimizer in optimizers:
+            # The communicator may ask for the outer momenta before the first step.
+            self._override(optimizer)
+            self._restore(optimizer)
+            self._handles += register_step_hooks(optimizer, self._before_step, self._after_step)
+            # A step that has raised leaves the local values behind, which must not be saved.
+            self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
+
+    def _is_proportional(self, optimizer: Optimizer) -> bool:
+        family = self._families[optimizer]
+        return family.momentum == "sum" and not family.is_normalized
+
+    @property
+    def _is_game(self) -> bool:
+        """Whether several objectives rule out outer momentum, unless the user has chosen it."""
+        return self.objectives.has_several and self._outer_momentum is None
+
+    def outer_momentum_of(self, parameter: Tensor) -> float:
+        """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
+        if self._is_game:  # which an optimizer that has not stepped since does not know yet
+            return 0.0
+        key = self._groups.get(id(parameter)) or self._groups.get(memory_key(parameter))
+        return 0.0 if key is None else self._momenta.get(key, 0.0)
+
+    def describe(self, conditions: Conditions) -> str:
+        """Describes the update of each distinct group under these conditions."""
+        descriptions = []
+        for optimizer, family in self._families.items():
+            if families.find_family(optimizer) is None:
+                missing = families.describe_missing(optimizer)
+                descriptions.append(f"with your hyperparameters, because {missing}")
+                continue
+            for index, group in enumerate(self._user_groups(optimizer)):
+                own = self._group_conditions((optimizer, index), conditions)
+                changes = describe_update(family, group, own)
+                descriptions.append(f"{type(optimizer).__name__} with {changes}")
+        description = "; ".join(dict.fromkeys(descriptions))
+        if self._is_game:
+            description += ", because the optimizers follow several objectives"
+        return description
+
+    def _user_groups(self, optimizer: Optimizer) -> Sequence[Hyperparameters]:
+        """Returns the user's groups, even in a step of `optimizer`, where a local step may end."""
+        if optimizer not in self._originals:
+            return optimizer.param_groups
+        pairs = zip(optimizer.param_groups, self._originals[optimizer], strict=False)
+        return [group | values for group, (values, _) in pairs]
+
+    def close(self) -> None:
+        """Removes the optimizer hooks. It is safe to call this more than once."""
+        self._clipping.close()
+        self.objectives.close()
+        for handle in self._handles:
+            handle.remove()
+        self._handles = []
+
+    def count_manual_step(self) -> None:
+        """Counts a step that ran no hooks. Raises ConfigurationError after too many in a row.
+
+        Such steps have the user's full length, which the outer momentum would amplify.
+        """
+        self._bypassed_steps += 1
+        if self._bypassed_steps > MAX_BYPASSED_STEPS:
+            raise ConfigurationError(
+                f"step_boundary() was called {MAX_BYPASSED_STEPS} times without optimizer.step(), "
+                "so the learning rate and momentum cannot be adapted. Pass adapt_steps=False to "
+                "attach for CUDA graphs and manual updates"
+            )
+
+    def follow_corrections(self) -> None:
+        """Updates the optimizers' state after a step boundary. Otherwise the next step does it."""
+        for correction in self._schedule_free.values():
+            correction.apply(self._read_conditions().cycle_steps)
+
+    # Before a step
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        def with_originals(closure: Callable[[], Any]) -> Any:
+            # Lightning runs the user's whole training step in the closure.
+            self._restore(optimizer)
+            loss = closure()
+            if self._handles:  # if the closure has called `close`, no hook would restore the values
+                self.objectives.record_step(optimizer)
+                self._override(optimizer)
+            return loss
+
+        self.follow_corrections()
+        if not has_closure(args, kwargs):
+            self.objectives.record_step(optimizer)
+        self._override(optimizer)
+        return wrap_closure(args, kwargs, with_originals)
+
+    def _override(self, optimizer: Optimizer) -> None:
+        self._bypassed_steps = 0
+        self._restore(optimizer)  # a step that has raised has run no post hook
+        # PyTorch's SGD may overwrite the gradients, and another class may clip them in its step.
+        if optimizer is self._clipped and has_torch_step(optimizer):
+            self._clipping.measure()
+
+        conditions = self._read_conditions()
+        written = {self._ids.get(name) for name in conditions.written}
+        has_exceptions = bool(written or self._local or self._gradients.probabilities)
+        originals = self._originals[optimizer] = []
+        # The tuple is a copy, because `_split_group` appends groups.
+        for index, group in enumerate(tuple(optimizer.param_groups)):
+            key = optimizer, index
+            self._register_parameters(key, group["params"])
+            own = self._group_conditions(key, conditions)
+            splits = has_exceptions and has_torch_step(optimizer)
+            if written and not splits and not written.isdisjoint(map(id, group["params"])):
+                own = own._replace(outer_momentum=0.0)
+            overrides, self._momenta[key] = derive_update(self._families[optimizer], group, own)
+            if splits and overrides and group["params"]:
+                overrides = self._split_group(optimizer, group, own, written)
+            if overrides and optimizer in self._unobserved:
+                overrides = {"lr": group["lr"]}
+            values = {name: group[name] for name in overrides}
+            group.update(overrides)
+            originals.append((values, _read_rate(group)))
+
+    def _register_parameters(self, key: _GroupKey, parameters: Sequence[Tensor]) -> None:
+        if self._group_sizes.get(key) != len(parameters):  # the script may add parameters
+            self._group_sizes[key] = len(parameters)
+            for parameter in parameters:
+                self._groups[id(parameter)] = key
+                self._groups[memory_key(parameter)] = key
+
+    def _group_conditions(self, key: _GroupKey, conditions: Conditions) -> Conditions:
+        optimizer, index = key
+        if key not in self._low_precision:
+            self._low_precision[key] = has_low_precision(optimizer.param_groups[index])
+        if self._is_game:
+            conditions = conditions._replace(outer_momentum=0.0)
+        if conditions.outer_momentum is None:
+            conditions = conditions._replace(outer_momentum=self._outer_momentum)
+        if optimizer is not self._clipped:
+            conditions = conditions._replace(clipping=1.0)
+        if isinstance(optimizer.param_groups[index].get("lr"), Tensor):
+            conditions = _round_measurements(conditions)
+        return conditions._replace(is_low_precision=self._low_precision[key])
+
+    def _split_group(
+        self,
+        optimizer: Optimizer,
+        group: Hyperparameters,
+        conditions: Conditions,
+        written: set[int | None],
+    ) -> dict[str, Any]:
+        """Appends a temporary group for each further kind of parameter in a group.
+
+        Returns the overrides of the group itself, which keeps the first kind.
+        """
+        by_kind: dict[tuple[bool, bool, float], list[Tensor]] = {}
+        for parameter in group["params"]:
+            key = id(parameter)
+            kind = key in self._local, key in written, self._gradients.probabilities.get(key, 1.0)
+            by_kind.setdefault(kind, []).append(parameter)
+
+        parts = []
+        for (is_local, is_written, probability), parameters in by_kind.items():
+            own = conditions._replace(gradient_probability=probability)
+            if is_written:
+                own = own._replace(outer_momentum=0.0)
+            values = {} if is_local else derive_update(self._families[optimizer], group, own).local
+            parts.append({**values, "params": parameters})
+        for part in parts[1:]:
+            optimizer.param_groups.append({**group, **part, TEMPORARY: True})
+        return parts[0]
+
+    # After a step
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if optimizer not in self._originals:  # hooks run twice if `step` calls `super().step`
+            return
+        self._restore(optimizer)
+        self._unobserved.discard(optimizer)
+        if optimizer in self._schedule_free:
+            self._schedule_free[optimizer].save()
+        if optimizer is self._clipped:
+            self._clipping.measure()
+            self._clipping.step_done()
+            self._on_clipping(self._clipping.factor)
+        if self._families[optimizer].is_normalized and has_torch_step(optimizer):
+            for group in optimizer.param_groups:
+                self._gradients.count(group["params"])
+
+    def _restore(self, optimizer: Optimizer) -> None:
+        """Restores the user's groups and values, if they are overridden."""
+        originals = self._originals.pop(optimizer, None)
+        if originals is None:
+            return
+        groups = optimizer.param_groups
+        # The list is changed in place, because the script may hold a reference to it.
+        groups[:] = [group for group in groups if TEMPORARY not in group]
+        has_own_schedule = False
+        for group, (values, (local_lr, version)) in zip(groups, originals, strict=False):
+            lr, new_version = _read_rate(group)
+            is_changed = lr is not local_lr or new_version != version
+            if "lr" in values and is_changed and not has_torch_step(optimizer):
+                has_own_schedule = True
+                del values["lr"]
+            group.update(values)
+        if has_own_schedule:
+            self._leave_unchanged(optimizer)
+
+    def _leave_unchanged(self, optimizer: Optimizer) -> None:
+        """Stops adapting an optimizer with its own schedule, whose steps must not be amplified.
+
+        Raises ConfigurationError if it may have computed its new rate from the local one.
+        """
+        was_adapted = self._families[optimizer].momentum != "none"
+        self._families[optimizer] = families.UNCHANGED
+        if was_adapted and optimizer not in self._unobserved:
+            kind = type(optimizer).__name__
+            raise ConfigurationError(
+                f"{kind}.step has changed the learning rate while lasgd had replaced it with a "
+                "local one, so the new rate may be wrong. Use a scheduler instead, or set "
+                f"{families.VARIABLE}={kind}=unchanged (docs/how-to/optimizers.md)"
+            )
+
+
+def _round_measurements(conditions: Conditions) -> Conditions:
+    """Returns similar conditions, under which the local values take only a few distinct values.
+
+    A learning rate is a tensor so that a compiled step, such as torchao's, can follow a schedule.
+    All other hyperparameters are constants of that step, and each new value compiles it again.
+    """
+
+    def rounded(value: float) -> float:
+        # Powers of sqrt(2) change the lengthening of a step by less than 7 %.
+        return 2 ** (round(2 * math.log2(value)) / 2)
+
+    return conditions._replace(
+        ranks=max(1.0, conditions.members * rounded(conditions.ranks / conditions.members)),
+        cycle_steps=rounded(conditions.cycle_steps),
+        clipping=rounded(conditions.clipping),
+    )
+
+
+def _read_rate(group: Hyperparameters) -> _Rate:
+    return group.get("lr"), getattr(group.get("lr"), "_version", 0)
+
+
+def has_torch_step(optimizer: Optimizer) -> bool:
+    """Returns whether an optimizer is one of `torch.optim`, or inherits `step` from one.
+
+    lasgd's own view of a ZeRO optimizer behaves like them.
+    """
+    is_view = getattr(optimizer, "is_view", False)
+    return is_view or type(optimizer).step.__module__.startswith("torch.optim")
+
+
+def has_known_step(optimizer: Optimizer) -> bool:
+    """Returns whether `step` is known neither to communicate nor to set the learning rate."""
+    return has_torch_step(optimizer) or families.class_name(type(optimizer)) in families.CLASSES
+
+
+def has_low_precision(group: Hyperparameters) -> bool:
+    """Returns whether most of a group's trainable elements have fewer than 32 bits."""
+    # Some loops set requires_grad only for the duration of each backward pass.
+    trainable = [p for p in group["params"] if p.requires_grad] or group["params"]
+    elements = sum(p.numel() for p in trainable)
+    low_precision_elements = sum(p.numel() for p in trainable if p.element_size() < 4)
+    return 2 * low_precision_elements > elements
+
+
+def describe_update(family: families.Family, group: Hyperparameters, conditions: Conditions) -> str:
+    """Describes what the rule does to a group, with the learning rate as a factor of the user's."""
+    update = derive_update(family, {**group, "lr": 1.0}, conditions)
+    if not update.local:
+        return "your hyperparameters"
+    changes = [f"lr x {_format(update.local.pop('lr'))}"]
+    for name, value in update.local.items():
+        if _format(value) != _format(group[name]):
+            changes.append(f"{name} {_format(group[name])} -> {_format(value)}")
+    if conditions.is_sparse:
+        changes.append(f"gain {_format(update.gain)}")
+    else:
+        changes.append(f"outer momentum {_format(update.outer_momentum)}")
+    return ", ".join(changes)
+
+
+def _format(value: Any) -> str:
+    if isinstance(value, tuple | list):
+        return f"({', '.join(map(_format, value))})"
+    return f"{float(value):.3g}"

@@ -1,1 +1,0 @@
-"""Assigns the samples of a run to its ranks."""
