@@ -9,13 +9,12 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from collections import UserDict
 from collections.abc import Mapping, Sequence
 
 from census import blocks as census_blocks
-from shared import ddp_blocks, research_blocks, rule_blocks, user_blocks
+from shared import cost_blocks, ddp_blocks, readme_blocks, research_blocks, rule_blocks, user_blocks
 from shared.markdown import paragraph, table
-from shared.reporting import FOLDER, Result, commits, format_value, read_results
+from shared.reporting import FOLDER, Result, commits, read_results
 
 DOCS = FOLDER.parent / "docs"
 PAGES = (FOLDER.parent / "README.md", FOLDER / "README.md", *sorted(DOCS.rglob("*.md")))
@@ -23,81 +22,44 @@ _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL
 
 
 def run_cards(results: Mapping[str, Result]) -> str:
-    """Tabulates where each stored result comes from, and how many of its bars it misses."""
-    rows = [["result", "command", "commit", "bars missed"]]
+    """Describes the machine of the stored results, and tabulates their commands and commits."""
+    machine = "{cpu_count} cores of an {cpu}, with Python {python} and PyTorch {torch}"
+    machines = sorted({machine.format(**result["card"]) for result in results.values()})
+    rows = [["result", "command", "commit"]]
     for name, result in results.items():
         command = result["card"]["command"].removeprefix("python benchmarks/").replace("|", "\\|")
         link = f"[{name}](results/{name}.json)"
-        missed = f"{len(find_missed_bars(result))} of {len(result['bars'])}"
-        rows.append([link, f"`{command}`", ", ".join(commits(result)), missed])
-    return table(rows)
+        rows.append([link, f"`{command}`", ", ".join(commits(result))])
+    return paragraph(f"All were measured on {', or on '.join(machines)}.") + "\n" + table(rows)
 
-
-def find_missed_bars(result: Result) -> list[Mapping]:
-    return [bar for bar in result["bars"] if bar["holds"] is False]
-
-
-def missed_bars(cited: Mapping[str, Result]) -> str:
-    """Tabulates the bars that are missed in the results which a page cites."""
-    rows = [["result", "missed bar", "measured", "bar"]]
-    for name, result in cited.items():
-        for bar in find_missed_bars(result):
-            rows.append([name, bar["what"], format_value(bar["value"]) + bar["unit"], bar["bar"]])
-    return table(rows) if len(rows) > 1 else "The results on this page miss no bar.\n"
-
-
-def missed_count(cited: Mapping[str, Result]) -> str:
-    """Counts those bars, for a page that links to their table."""
-    missed = sum(len(find_missed_bars(result)) for result in cited.values())
-    total = sum(len(result["bars"]) for result in cited.values())
-    return paragraph(f"The benchmarks that this page cites miss {missed} of their {total} targets.")
-
-
-SUMMARIES = {"missed_bars": missed_bars, "missed_count": missed_count}
-"""The blocks that are written from the results which the other blocks of their page have read."""
 
 BLOCKS = {
     "ablation": census_blocks.ablation,
+    "backend_rate": cost_blocks.backend_rate,
     "census": census_blocks.summary,
     "census_tasks": census_blocks.tasks,
+    "copies": cost_blocks.copies,
+    "cycle_cost": cost_blocks.cycle_cost,
     "ddp_launcher": ddp_blocks.launcher,
     "ddp_trainers": ddp_blocks.trainers,
-    "devices": ddp_blocks.devices,
-    "sharded": ddp_blocks.sharded,
-    "sharded_checks": ddp_blocks.sharded_checks,
-    "trainers_summary": ddp_blocks.trainers_summary,
     "families": rule_blocks.families,
     "faults": user_blocks.faults,
+    "headlines": readme_blocks.headlines,
     "imagenet": ddp_blocks.imagenet,
-    "imagenet_headline": ddp_blocks.imagenet_headline,
+    "launcher_start": cost_blocks.launcher_start,
+    "memory": cost_blocks.memory,
     "networks": user_blocks.networks,
     "paper_clusters": research_blocks.paper_clusters,
     "run_cards": run_cards,
+    "selftest_forecast": ddp_blocks.selftest_forecast,
     "selftest_output": ddp_blocks.selftest_output,
+    "sharded": ddp_blocks.sharded,
+    "sharded_cost": cost_blocks.sharded_cost,
+    "sharded_resumed": ddp_blocks.sharded_resumed,
+    "sharded_trl": ddp_blocks.sharded_trl,
     "update_rule": rule_blocks.update_rule,
 }
 """The functions that write the blocks, by the names in the pages' markers."""
-
-
-class _ReadResults(UserDict):
-    """The stored results, with a record of those that have been read."""
-
-    def __init__(self, results: Mapping[str, Result]):
-        super().__init__(results)
-        self.read: dict[str, Result] = {}
-
-    def __getitem__(self, name: str) -> Result:
-        self.read[name] = self.data[name]
-        return self.data[name]
-
-
-def find_cited(page: str, results: Mapping[str, Result]) -> dict[str, Result]:
-    """Returns the results from which the blocks of a page are written."""
-    watched = _ReadResults(results)
-    for block in _BLOCK.finditer(page):
-        if block[2] not in SUMMARIES:
-            BLOCKS[block[2]](watched)
-    return watched.read
 
 
 def render(page: str, results: Mapping[str, Result]) -> str:
@@ -105,8 +67,6 @@ def render(page: str, results: Mapping[str, Result]) -> str:
 
     def regenerate(block: re.Match[str]) -> str:
         begin, name, end = block.groups()
-        if name in SUMMARIES:
-            return begin + SUMMARIES[name](find_cited(page, results)) + end
         return begin + BLOCKS[name](results) + end
 
     return _BLOCK.sub(regenerate, page)

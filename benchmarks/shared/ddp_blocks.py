@@ -1,16 +1,15 @@
-"""The tables on DistributedDataParallel programs in the results for users."""
+"""The generated blocks on DDP, FSDP2 and DeepSpeed programs."""
 
 from __future__ import annotations
 
 import re
 from collections import defaultdict
 from collections.abc import Mapping
-from statistics import fmean
 
 from ddp.public_trainers import TRAINERS
 from ddp.trainers import compare
 from shared.markdown import paragraph, table, value_range
-from shared.reporting import Result, format_value
+from shared.reporting import Result
 
 IMAGENET_LABELS = {
     "reference": "DDP on an unlimited link",
@@ -22,7 +21,8 @@ IMAGENET_LABELS = {
 }
 
 
-def _imagenet_values(results: Mapping[str, Result], method: str, key: str) -> list[float]:
+def imagenet_values(results: Mapping[str, Result], method: str, key: str) -> list[float]:
+    """Returns a field, such as `top1`, for each seed of a method."""
     runs = results["imagenet"]["figures"]["runs"]
     return [run[key] for name, run in runs.items() if name.startswith(f"{method} |")]
 
@@ -31,28 +31,9 @@ def imagenet(results: Mapping[str, Result]) -> str:
     """Tabulates the accuracy and the duration of each seed of ddp/imagenet.py."""
     rows = [["method", "top-1, %", "whole command, s"]]
     for method, label in IMAGENET_LABELS.items():
-        columns = [_imagenet_values(results, method, key) for key in ("top1", "command_s")]
+        columns = [imagenet_values(results, method, key) for key in ("top1", "command_s")]
         rows.append([label, *(", ".join(f"{each:.1f}" for each in cell) for cell in columns)])
     return table(rows)
-
-
-def imagenet_headline(results: Mapping[str, Result]) -> str:
-    """Describes the README's figure with that figure's own numbers."""
-    runs = results["imagenet"]["figures"]["runs"]
-
-    def end(method: str) -> str:
-        seconds, top1 = runs[f"{method} | 1"]["curve"][-1]
-        return f"{top1:.1f} % in {seconds / 60:.1f} min"
-
-    own, reference = (fmean(_imagenet_values(results, m, "top1")) for m in ("lasgd", "reference"))
-    return paragraph(
-        "timm's unedited ImageNet script trains a ResNet of **0.3 M parameters** on two emulated",
-        f"hosts with a link of **{runs['lasgd | 1']['mbit']:.0f} Mbit/s**. An all-reduce takes ten",
-        "steps, as it would for 100 M parameters on 1 Gbit/s with steps of 0.3 s. `lasgd` reaches",
-        f"{end('lasgd')}, one machine {end('alone')}, and DDP {end('ddp')} (extrapolated). The",
-        f"figure has one seed. Over three seeds, `lasgd` has {own:.1f} % and DDP",
-        f"{reference:.1f} % ([details](docs/results/users.md#a-resnet-on-a-slow-link)).",
-    )
 
 
 TRAINER_LABELS = {
@@ -79,19 +60,42 @@ def trainers(results: Mapping[str, Result]) -> str:
     for run in stored.values():
         if run["delay"] or run["part"] == "alone":
             groups[TRAINER_LABELS[run["trainer"]], run["delay"], _method_label(run)].append(run)
-    rows = [["trainer", "method", "D", "seeds", "statistical efficiency", "speed"]]
+    rows = [["trainer", "parameters", "method", "D", "seeds", "statistical efficiency", "speed"]]
     for (name, delay, method), runs in sorted(groups.items()):
         efficiency, speeds = compare(runs, stored)
         cells = [str(delay or "-"), str(len(runs)), f"{efficiency:.2f}", value_range(speeds, 2)]
-        rows.append([name, method, *cells])
+        size = f"{TRAINERS[runs[0]['trainer']].trained_bytes / 4e6:.1f} M"
+        rows.append([name, size, method, *cells])
     return table(rows)
 
 
+def measured(result: Result) -> dict[str, Mapping]:
+    """Returns the values that a benchmark has derived from its runs, by their descriptions."""
+    return {bar["what"]: bar for bar in result["bars"]}
+
+
+LAUNCHER_CHECKS = {
+    "capture": "a capture of the traffic shows one port, and nothing readable",
+    "backend": "every collective gives the result of Gloo",
+    "faults": "after a fault, the exit codes and messages are right, and no process remains",
+    "ssh": "a run with `--hosts` ends properly, also after a fault",
+}
+
+
 def launcher(results: Mapping[str, Result]) -> str:
-    """Tabulates the checks of `lasgd run`."""
-    bars = results["ddp_launcher"]["bars"] + results["windows_ddp"]["bars"]
-    rows = [[bar["what"], format_value(bar["value"]) + bar["unit"]] for bar in bars]
-    return table([["what", "measured"], *rows])
+    """Tabulates the checks of `lasgd run`, and describes its run with Windows."""
+    runs = results["ddp_launcher"]["figures"]["runs"]
+    rows = [["check", "runs", "failed"]]
+    for part, label in LAUNCHER_CHECKS.items():
+        passed = [all(run["checks"].values()) for key, run in runs.items() if key.startswith(part)]
+        rows.append([label, str(len(passed)), str(passed.count(False))])
+    averaged, loss = (each["value"] for each in measured(results["windows_ddp"]).values())
+    windows = paragraph(
+        "With Windows' Python under Wine on one of two machines, a DDP program",
+        f"{'is' if averaged else 'is not'} averaged with either system as the first machine. Its",
+        f"validation loss is at most {loss:.2f} % above that of two Linux machines.",
+    )
+    return f"{table(rows)}\n{windows}"
 
 
 def selftest_output(results: Mapping[str, Result]) -> str:
@@ -101,14 +105,13 @@ def selftest_output(results: Mapping[str, Result]) -> str:
     return f"```text\n{forecast}\n```\n"
 
 
-def devices(results: Mapping[str, Result]) -> str:
-    """Tabulates the bars on GPUs, the backend and the self-test that have a number."""
-    rows = [["what", "measured", "bar"]]
-    for name in ("ddp_devices", "cycle_cost", "backend_rate", "ddp_selftest"):
-        for bar in results[name]["bars"]:
-            if not (bar["holds"] and bar["value"] is True):
-                value = f"{format_value(bar['value'])}{bar['unit']}"
-                rows.append([bar["what"], value if bar["holds"] else f"**{value}**", bar["bar"]])
+def selftest_forecast(results: Mapping[str, Result]) -> str:
+    """Tabulates the forecasts of `lasgd selftest` beside the speed-ups of a real trainer."""
+    rows = [["link", "forecast", "measured speed-up", "duration of the self-test, s"]]
+    for link, run in results["ddp_selftest"]["figures"]["runs"].items():
+        if "forecast" in run:
+            speed_ups = [f"{run[key]:.2f}" for key in ("forecast", "speed_up")]
+            rows.append([link, *speed_ups, f"{run['duration_s']:.0f}"])
     return table(rows)
 
 
@@ -123,60 +126,46 @@ SHARDED_LABELS = {
 }
 
 
-def _bar_cell(bar: Mapping) -> str:
-    """Formats a value with its range, in bold if it misses its bar."""
-    low, high = bar["among"] or (0, 0)
-    value = f"{bar['value']:.2f}" if bar["holds"] else f"**{bar['value']:.2f}**"
+def _with_range(measurement: Mapping) -> str:
+    """Formats a value, with the range of its seeds if there are several."""
+    low, high = measurement["among"] or (0, 0)
+    value = f"{measurement['value']:.2f}"
     return value if low == high else f"{value} ({low:.2f} to {high:.2f})"
 
 
 def sharded(results: Mapping[str, Result]) -> str:
     """Tabulates the efficiency and the speed of FSDP2 and DeepSpeed programs."""
-    bars = {bar["what"]: bar for bar in results["ddp_sharded"]["bars"]}
+    values = measured(results["ddp_sharded"])
     rows = [["trainer", "condition", "statistical efficiency", "speed"]]
-    for name in (what.removesuffix(": speed") for what in bars if what.endswith(": speed")):
+    for name in (what.removesuffix(": speed") for what in values if what.endswith(": speed")):
         trainer, condition = name.split(", ")
-        cells = [_bar_cell(bars[f"{name}: {what}"]) for what in ("efficiency", "speed")]
+        cells = [_with_range(values[f"{name}: {what}"]) for what in ("efficiency", "speed")]
         rows.append([SHARDED_LABELS[trainer], condition, *cells])
     return table(rows)
 
 
-def trainers_summary(results: Mapping[str, Result]) -> str:
-    """Tabulates the public trainers at D = 10, for the README."""
-
-    def cell(result: str, what: str) -> str:
-        (bar,) = (bar for bar in results[result]["bars"] if bar["what"] == what)
-        return f"{bar['value']:.2f}"
-
-    def cells(result: str, name: str) -> list[str]:
-        return [cell(result, f"{name}, D = 10: {what}") for what in ("speed", "efficiency")]
-
-    rows = [["unedited trainer", "trained parameters", "speed", "statistical efficiency"]]
-    for name, label in TRAINER_LABELS.items():
-        size = f"{TRAINERS[name].trained_bytes / 4e6:.1f} M"
-        rows.append([f"{label}, DDP", size, *cells("ddp_trainers", name)])
-    runs = results["ddp_sharded"]["figures"]["runs"]
-    speed = runs["trl, plain"]["step_s"] / runs["trl, lasgd"]["step_s"]
-    rows.append(["TRL, FSDP2", "82 M", f"{speed:.2f}", cell("ddp_sharded", "trl: efficiency")])
-    for name in ("trainer-fsdp", "trainer-zero2"):
-        rows.append([SHARDED_LABELS[name], "0.1 M, padded steps", *cells("ddp_sharded", name)])
-    return table(rows)
-
-
-def sharded_checks(results: Mapping[str, Result]) -> str:
-    """Describes the fine-tuning with TRL, and tabulates the cost of a rank and resumed runs."""
+def sharded_trl(results: Mapping[str, Result]) -> str:
+    """Describes the fine-tuning with TRL and FSDP2."""
     result = results["ddp_sharded"]
     runs = result["figures"]["runs"]
-    bars = {bar["what"]: bar for bar in result["bars"]}
     names = ("lasgd", "hybrid sharding", "plain")
     own_s, hybrid_s, plain_s = (runs[f"trl, {name}"]["step_s"] for name in names)
-    text = paragraph(
+    return paragraph(
         "TRL's unedited script fine-tunes DistilGPT2 (82 M parameters) with FSDP2 for 400 steps,",
         f"without padding and with one seed. At D = 10, a step takes {own_s:.1f} s with `lasgd`,",
         f"and {hybrid_s:.0f} s with exact hybrid sharding. The plain program takes {plain_s:.1f} s",
         "on an unlimited link. The statistical efficiency is",
-        f"{_bar_cell(bars['trl: efficiency'])}.",
+        f"{_with_range(measured(result)['trl: efficiency'])}.",
     )
-    rows = [["what", "measured", "bar"]]
-    rows += [[what, _bar_cell(bar), bar["bar"]] for what, bar in bars.items() if "<=" in bar["bar"]]
-    return f"{text}\n{table(rows)}"
+
+
+def sharded_resumed(results: Mapping[str, Result]) -> str:
+    """Tabulates the loss of resumed runs, relative to the worst uninterrupted seed."""
+    runs = results["ddp_sharded"]["figures"]["runs"]
+    rows = [["library", "with a shared folder", "with a folder on each host"]]
+    for kind, label in (("fsdp", "FSDP2"), ("zero", "DeepSpeed ZeRO-3")):
+        run = runs[f"resume, {kind}"]
+        worst = max(run["uninterrupted"])
+        excesses = [run[name] / worst - 1 for name in ("shared folder", "own folders")]
+        rows.append([label, *(f"{100 * each:+.1f} %" for each in excesses)])
+    return table(rows)

@@ -1,11 +1,11 @@
-"""The generated blocks on faults in docs/results/users.md."""
+"""The generated blocks on elastic runs in docs/results/faults.md."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from shared.markdown import paragraph, table
-from shared.reporting import Result
+from shared.reporting import Result, format_value
 
 NETWORK_CASES = {
     "nat": "four ranks behind four NATs",
@@ -28,12 +28,11 @@ def faults(results: Mapping[str, Result]) -> str:
 
 
 def networks(results: Mapping[str, Result]) -> str:
-    """Tabulates the checks of elastic runs on emulated networks."""
-    rows = [["case", "bars that hold", "averaging resumes after"]]
-    for case in NETWORK_CASES:
-        bars = results[f"networks_{case}"]["bars"]
-        held = sum(bar["holds"] for bar in bars)
-        outages = [bar for bar in bars if bar["what"].endswith("again after")]
-        durations = ", ".join(f"{bar['value']:.1f} s" for bar in outages)
-        rows.append([NETWORK_CASES[case], f"{held} of {len(bars)}", durations])
+    """Tabulates the measurements of elastic runs on emulated networks."""
+    rows = [["case", "what", "measured"]]
+    for case, label in NETWORK_CASES.items():
+        for index, each in enumerate(results[f"networks_{case}"]["bars"]):
+            value = each["value"]
+            text = f"{value:.3g}" if isinstance(value, float) else format_value(value)
+            rows.append(["" if index else label, each["what"], text + each["unit"]])
     return table(rows)

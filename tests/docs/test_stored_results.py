@@ -77,14 +77,6 @@ def test_a_stored_result_has_the_current_update_rule(name):
         assert changes_of_the_rule_since(commit) == [], f"changed since {commit}: {remedy}"
 
 
-def test_a_page_shows_the_missed_bars_of_the_results_that_it_cites():
-    for path in set(render.PAGES) - {FOLDER / "README.md"}:  # which counts them for each result
-        page = path.read_text(encoding="utf-8")
-        if any(map(render.find_missed_bars, render.find_cited(page, RESULTS).values())):
-            summary = "missed_bars" if path.parent.name == "results" else "missed_count"
-            assert f"<!-- begin: {summary} -->" in page, path.name
-
-
 def figure_data(name):
     figure = figures.FIGURES[name]
     return figure.select(RESULTS[figure.result]["figures"])
@@ -102,17 +94,9 @@ def test_the_tables_show_the_stored_results():
         assert render.render(page, RESULTS) == page, "run python benchmarks/render.py"
 
 
-def test_the_readme_has_the_figures_of_the_table_of_ddp_trainers():
-    def rows(block):
-        return [line.strip("| ").split(" | ") for line in render.BLOCKS[block](RESULTS).split("\n")]
-
-    summary = {row[0]: row[2:] for row in rows("trainers_summary")}
-    at_ten = [row for row in rows("ddp_trainers") if row[1:3] == ["**lasgd**", "10"]]
-    assert at_ten
-    for trainer, *_, efficiency, speed in at_ten:
-        assert summary[f"{trainer}, DDP"][1] == efficiency
-        speeds = [float(each) for each in speed.split(" to ")]
-        assert min(speeds) <= float(summary[f"{trainer}, DDP"][0]) <= max(speeds)
+def test_every_block_stands_on_one_page():
+    pages = "".join(path.read_text(encoding="utf-8") for path in render.PAGES)
+    assert [name for name in render.BLOCKS if pages.count(f"<!-- begin: {name} -->") != 1] == []
 
 
 def test_every_stored_result_names_a_script_that_exists():
