@@ -131,7 +131,8 @@ def write_report(results: PaperResults, clusters: Sequence[Cluster], folder: Pat
         f"Each cell has the top-1 accuracy after {results.epochs:g} epochs, with the range of the",
         "seeds if there are several. The bold speed-up is the duration of a synchronous run that",
         "would end with the same accuracy, divided by the method's duration.",
-        "All methods communicate over Gloo, so DDP with NCCL can be faster than this baseline.",
+        "All methods communicate over Gloo, and synchronous SGD averages its gradients after the",
+        "backward pass, so PyTorch's DDP can be faster than this baseline.",
         "SGP and OSGP lose bandwidth if a message takes longer than a step.",
         "The parameter server is not sharded, and runs on rank 0.",
     )
