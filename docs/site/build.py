@@ -53,9 +53,7 @@ def build(out: Path) -> None:
     for path in _files(*ASSETS):
         _write(out / "pages" / path, (ROOT / path).read_text("utf-8"))
     (out / "src").symlink_to(ROOT / "src")
-    _write(
-        out / "zensical.toml", _expand_globs((ROOT / "docs/site/zensical.toml").read_text("utf-8"))
-    )
+    shutil.copy(ROOT / "docs/site/zensical.toml", out)
     result = subprocess.run(
         [Path(sys.executable).with_name("zensical"), "build", "--strict"],
         cwd=out,
@@ -119,15 +117,6 @@ def _source_page(path: Path) -> str:
     return (
         f"---\nhide: [navigation, toc]\nsearch:\n  exclude: true\n---\n# {path}\n\n````{language}\n"
         f"{text}````\n"
-    )
-
-
-def _expand_globs(settings: str) -> str:
-    """Replaces each glob pattern in the navigation with the matching pages."""
-    return re.sub(
-        r'"([^"\n]*\*[^"\n]*)"',
-        lambda match: ", ".join(f'"{path.as_posix()}"' for path in _files(match[1])),
-        settings,
     )
 
 

@@ -70,10 +70,10 @@ def test_pages_that_error_messages_point_to_exist():
         assert not anchor or anchor in anchors(document), f"{document}#{anchor}"
 
 
-def test_design_notes_that_the_source_cites_exist():
-    for path in SOURCES:
-        for name in re.findall(r"\b0\d{3}-[\w-]+\.md", path.read_text("utf-8")):
-            assert (ROOT / "docs/design" / name).is_file(), f"{path}: {name}"
+@pytest.mark.parametrize("document", DOCUMENTS)
+def test_a_page_cites_no_issue_or_numbered_note_and_no_threshold_of_a_benchmark(document):
+    pattern = r"\bbars?\b|\b[Ii]ssues? \d+|(?<!\w)#\d+\b|[Dd]esign note|\b0\d{3}-[\w-]+\.md"
+    assert re.findall(pattern, without_blocks(document)) == []
 
 
 def test_no_device_wide_synchronise_is_in_the_source():
@@ -90,17 +90,14 @@ def test_the_options_that_can_change_on_resume_are_listed():
     assert set(re.findall(r"`(--[\w-]+)`", listed)) == {option(name) for name in MAY_DIFFER}
 
 
-def test_the_design_notes_are_all_listed():
-    notes = {path.name for path in (ROOT / "docs/design").glob("0*.md")}
-    assert notes == set(re.findall(r"\]\((0\d+-[\w-]+\.md)\)", text_of("docs/design/README.md")))
+def test_the_readme_lists_every_page():
+    table = text_of("README.md").partition("## Documentation")[2]
+    assert sorted(["README.md", *re.findall(r"\]\(([^)]+\.md)\)", table)]) == DOCUMENTS
 
 
 def test_every_page_is_in_the_navigation_of_the_site():
     settings = tomllib.loads(text_of("docs/site/zensical.toml"))
-    patterns = re.findall(r"'([^']+\.md)'", str(settings["project"]["nav"]))
-    shown = [
-        path.relative_to(ROOT).as_posix() for pattern in patterns for path in ROOT.glob(pattern)
-    ]
+    shown = re.findall(r"'([^']+\.md)'", str(settings["project"]["nav"]))
     assert sorted(shown) == DOCUMENTS, "put the page into docs/site/zensical.toml"
 
 
