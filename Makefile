@@ -10,12 +10,14 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python tests/support/wine.py
 WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal
-# The part of `make test-wine` that `make test-all` runs. Of the library it leaves out the runtime, which is slow there,
+# The part of `make test-wine` that `make test-all` runs. Of the library it leaves out whole runs, which are slow there,
 # and the relay's contract, because a ZeroMQ message takes 10 ms under Wine on a busy machine.
 # The runs of Linux with Windows are among the slow tests.
+WINE_AVERAGING := $(addprefix averaging/,agreement compression model update_rule)
+WINE_ELASTIC := $(addprefix elastic/,checkpoint lighthouse progress recording)
 WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
-	$(addprefix tests/,algorithms common communication core storage system) \
-	--deselect tests/communication/transport/test_contract.py::TestZmqRelayed
+	$(addprefix tests/,algorithms network records system $(WINE_AVERAGING) $(WINE_ELASTIC)) \
+	--deselect tests/network/transport/test_contract.py::TestZmqRelayed
 
 .PHONY: install windows train compare test test-smoke test-all test-gpu test-wine check docs wheel
 
@@ -27,7 +29,7 @@ windows: .venv/installed-test  ## Windows' Python and PyTorch for Wine, or the r
 train: .venv/installed-train  ## digits on 4 local ranks; pass options as ARGS="--samples 20000"
 	@$(BIN)/lasgd train --data digits --ranks 4 $(ARGS)
 
-compare: .venv/installed-compare  ## the same job under DDP and lasgd on an emulated slow link, and on one machine
+compare: .venv/installed-compare  ## the same job under synchronous SGD and lasgd on an emulated slow link, and on one machine
 	@$(BIN)/lasgd compare --data digits --ranks 2 --algorithms sync_sgd,alone,lasgd \
 	--condition link=50mbit --samples 6000 --evaluations 10 $(ARGS)
 
@@ -42,7 +44,7 @@ test-smoke: install  ## the slow tests that are marked `smoke`: a few real runs 
 test-all: test install .venv/vision windows  ## also frameworks, network namespaces, Wine, the browser and long runs with faults
 	@$(PYTEST) -n 3 --dist worksteal -m slow
 	@PYTHONPATH="$(CURDIR)/tests/cpu_torchvision:$(CURDIR)/.venv/vision" \
-	$(PYTEST) tests/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
+	$(PYTEST) tests/lab/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
 	@$(WINE_PYTEST) -m "not slow or windows" $(WINE_TESTS)
 
 # Pytest fails if it selects no test, so this cannot pass without a GPU.

@@ -117,7 +117,7 @@ def equal_speeds(monkeypatch) -> None:
 
     Threads run at arbitrary speeds, so a test of their weights or learning rates needs it.
     """
-    monkeypatch.setattr("lasgd.elastic.state.weighting.EQUAL_SPEED", 0.0)
+    monkeypatch.setattr("lasgd.elastic.progress.weighting.EQUAL_SPEED", 0.0)
 
 
 @pytest.fixture

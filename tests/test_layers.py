@@ -18,19 +18,8 @@ from lasgd.algorithms import registry
 
 ROOT = Path(lasgd.__file__).parent
 
-LIBRARY = ("core", "algorithms", "communication", "config", "runtime", "storage", "api")
-LAYERS = (
-    "system",
-    "common",
-    *LIBRARY,
-    "ddp",
-    "launcher",
-    "selftest",
-    "emulation",
-    "recipe",
-    "lab",
-    "commands",
-)
+LIBRARY = ("network", "records", "averaging", "ddp", "elastic", "algorithms", "api")
+LAYERS = ("errors", "version", "system", *LIBRARY, "launcher", "selftest", "lab", "commands")
 """The top level of the package. Each layer may import from itself and from those before it."""
 
 MODULES = {
@@ -69,6 +58,23 @@ def test_a_module_imports_only_from_lower_layers(name):
     assert {module for module in imported if layer_of(module) not in allowed} == set()
 
 
+def reachable_from(layer: str) -> set[str]:
+    """Returns the layers that a layer imports, directly or through others."""
+    found = {name for name in MODULES if layer_of(name) == layer}
+    while new := {each for name in found for each in imports_of_lasgd(MODULES[name])} - found:
+        found |= new
+    return set(map(layer_of, found))
+
+
+@pytest.mark.parametrize("layer", ["averaging", "ddp"])
+def test_the_averaging_and_the_drop_in_need_neither_elastic_loops_nor_research_tools(layer):
+    assert reachable_from(layer).isdisjoint({"elastic", "algorithms", "api", "lab"})
+
+
+def test_elastic_loops_need_neither_the_drop_in_nor_the_baselines():
+    assert reachable_from("elastic").isdisjoint({"ddp", "algorithms"})
+
+
 def test_no_module_branches_on_the_kind_of_rendezvous_or_transport():
     pattern = re.compile(r"isinstance\(.*(Rendezvous|Transport)\b")
     assert [
@@ -79,25 +85,15 @@ def test_no_module_branches_on_the_kind_of_rendezvous_or_transport():
 def test_the_recipe_trains_through_the_public_api_alone():
     """Of the library, it may use only helpers that know nothing of a run, and the file formats."""
     for name, path in MODULES.items():
-        if layer_of(name) == "recipe":
+        if name.startswith("lab.recipe."):
             imported = {module for module in imports_of_lasgd(path) if layer_of(module) in LIBRARY}
-            assert all(module.startswith("storage.run_folder.") for module in imported), name
+            assert all(module.startswith("records.folder.") for module in imported), name
             assert not re.search(r"averaging\.(runtime|_)", path.read_text(encoding="utf-8")), name
-
-
-def test_other_packages_know_multi_gpu_nodes_only_through_the_role_that_attach_chooses():
-    nodes = "runtime.nodes."
-    for name, path in MODULES.items():
-        imported = {module for module in imports_of_lasgd(path) if module.startswith(nodes)}
-        allowed = {nodes + "role"}
-        if name in ("api.attach", "ddp.engine"):  # the two that begin a run
-            allowed.add(nodes + "role_selection")
-        assert name.startswith(nodes) or imported <= allowed, name
 
 
 def test_the_state_that_threads_share_is_changed_only_through_its_methods():
     assignment = re.compile(
-        r"(counters|replica|run_state|store|entry|context|runtime|workers)(\.\w+)+ [-+|&]?= "
+        r"(counters|replica|run_state|store|entry|averager|runtime)(\.\w+)+ [-+|&]?= "
     )
     assert [
         name
@@ -150,7 +146,7 @@ def test_every_layer_is_a_package_because_the_wheel_omits_other_folders():
     assert folders == {path.parent for path in ROOT.rglob("__init__.py")}
 
 
-@pytest.mark.parametrize("package", ["communication", "runtime", "lab/simulator"])
+@pytest.mark.parametrize("package", ["network", "averaging", "elastic", "lab/simulator"])
 def test_drivers_know_no_algorithm_by_name(package):
     # attach's default value is an option like any other; no code may depend on it.
     names = set(registry.names())
@@ -174,7 +170,7 @@ assert not heavy, heavy
 
 def test_the_cluster_description_needs_no_torch():
     for name, path in MODULES.items():
-        assert not name.startswith("emulation.cluster.") or not re.search(
+        assert not name.startswith("lab.emulation.cluster.") or not re.search(
             r"(import|from) torch", path.read_text(encoding="utf-8")
         ), name
 
@@ -185,7 +181,7 @@ def test_public_names_exist():
 
 def test_nothing_that_ranks_decide_reads_the_wall_clock():
     """The clocks of machines may be hours apart, and may jump."""
-    deciding = re.compile(r"algorithms|core|communication|storage.checkpoint|runtime|launcher")
+    deciding = re.compile(r"algorithms|averaging|network|elastic|launcher")
     reading = re.compile(r"(?<!`)time\.time(_ns)?\b|datetime\.now|st_mtime")
     readers = [
         name

@@ -106,7 +106,7 @@ def test_a_dependency_is_found(source):
     assert dependencies(source)
 
 
-def test_the_package_imports_nothing_else_of_lasgd():
+def test_the_package_imports_nothing_else_of_lasgd_than_its_errors():
     for path in (ROOT / "system").glob("*.py"):
         source = path.read_text(encoding="utf-8")
-        assert not re.findall(r"(?:from|import) lasgd(?!\.system)", source), path.name
+        assert not re.findall(r"(?:from|import) lasgd(?!\.system|\.errors)", source), path.name

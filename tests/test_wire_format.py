@@ -20,17 +20,16 @@ from typing import Any
 import msgspec
 
 import lasgd
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.averaging.interface import status as header
-from lasgd.averaging.interface.rank_counters import SHARED_STATISTICS, RankRequestFlags
-from lasgd.averaging.model.health import Health
+from lasgd.averaging.interface.status import SHARED_STATISTICS, Health, RankRequestFlags
 from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.elastic.recording.rank_reports import RankReport
-from lasgd.elastic.state.end_plan import EndReason
 from lasgd.launcher.ddp.attempts import AttemptReport, AttemptStatus
 from lasgd.launcher.elastic.run_outcome import ElasticReport, ElasticStatus
 from lasgd.network.messaging.key_value_service import KeyValueService
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION
-from lasgd.records.folder.records import RankSummary
+from lasgd.records.folder.run_info import RankSummary
 
 SOURCES, PINNED = Path(lasgd.__file__).parent, Path(__file__).with_name("wire_format.txt")
 HOW_TO_RAISE = (

@@ -38,7 +38,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from lasgd.lab.compare.plan import slugify
 from lasgd.lab.compare.runner import wait_command
 from lasgd.lab.recipe.settings import BASE_BATCH_SIZE, BASE_LR, IMAGENET
-from lasgd.records.folder.records import read_json, read_run
+from lasgd.records.folder.run_info import read_json, read_run
 from lasgd.system.tcp import reserve_port
 from shared.coordinate_search import search_lr
 from shared.paper_report import PaperResults, write_report

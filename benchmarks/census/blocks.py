@@ -1,4 +1,4 @@
-"""The generated tables of the census, in docs/results/census.md and docs/design/ablation.md."""
+"""The generated tables of the census, in docs/results/census.md and docs/results/ablation.md."""
 
 from __future__ import annotations
 

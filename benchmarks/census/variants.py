@@ -37,7 +37,11 @@ VARIANTS = {
     ),
     "several objectives: with outer momentum": Variant(
         [Case("gan_rmsprop", 2), Case("gan_adam", 2)],
-        {"lasgd.averaging.optimizer.objectives.ObjectiveMonitor.record_step": lambda *_: None},
+        {
+            "lasgd.averaging.optimizer.gradient_monitors.ObjectiveMonitor.record_step": lambda *_: (
+                None
+            )
+        },
     ),
     "slow momentum: 0.5": Variant([Case("muon", 2)], {RULE + "MAX_SLOW_MOMENTUM": 0.5}),
     "slow momentum: the user's": Variant([Case("gpt_lion", 8)], {RULE + "MAX_SLOW_MOMENTUM": 1}),
@@ -47,7 +51,7 @@ VARIANTS = {
     ),
     "clipping: ignored": Variant(
         [Case("lstm_clipped", 8)],
-        {"lasgd.averaging.optimizer.clipping.ClippingMonitor.measure": lambda _: None},
+        {"lasgd.averaging.optimizer.gradient_monitors.ClippingMonitor.measure": lambda _: None},
     ),
     "16 bits: ignored": Variant(
         [Case("bf16_small_steps", 2)],

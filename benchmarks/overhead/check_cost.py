@@ -16,10 +16,9 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.averaging.model.write_detector import WriteDetector
 from lasgd.averaging.tensors.flat_layout import FlatLayout
-from lasgd.ddp.checks.call_order import CallLog
-from lasgd.ddp.checks.norms import NormRatios
-from lasgd.ddp.checks.shard_check import ShardCheck
-from lasgd.ddp.checks.skips import SkipWatch
+from lasgd.ddp.checks.lockstep import CallLog
+from lasgd.ddp.checks.norms import NormRatios, SkipWatch
+from lasgd.ddp.checks.shard_copies import ShardCheck
 from lasgd.ddp.interception import program_calls
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 

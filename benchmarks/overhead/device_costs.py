@@ -197,7 +197,7 @@ def train(scenario: Scenario, rank: int, folder: Path) -> None:
 
 def measure_checkpoint(averaging: lasgd.Averaging, folder: Path) -> dict[str, Any]:
     """Saves a checkpoint, and returns its costs and the bytes of the tensors in its file."""
-    components = averaging.runtime.workers.components
+    components = averaging.runtime.components
     [saver] = [each for each in components if isinstance(each, CheckpointSaver)]
     before = library_costs()
     saver._start_writing()

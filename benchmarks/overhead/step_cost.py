@@ -34,7 +34,7 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
-from lasgd.averaging.state import round_plan
+from lasgd.averaging.agreement import round_plan
 from lasgd.lab.recipe.models import BUILT_IN
 from shared.char_lm import WIDTH, CharTransformer
 from shared.reporting import Bar, Report, make_parser, result_path, run_card

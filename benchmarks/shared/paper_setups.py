@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from lasgd.network.transport.cost import ring_bytes_sent
+from lasgd.network.transport.peers import ring_bytes_sent
 
 RESNET50_BYTES = 4 * 25_557_032
 STEP_S = 0.1

@@ -13,14 +13,15 @@ import torch
 from torch import nn
 
 from lasgd.algorithms import registry
+from lasgd.averaging.communicator import MAX_INTERPRETER_S
 from lasgd.averaging.compression.codecs import WIRE_FORMATS
+from lasgd.averaging.round_options import DEFAULT_FRAGMENTS
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.emulation.cluster.spec import FLOW_WEIGHT_SIGMA
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, CpuCost, DDPOverlapModel
 from lasgd.lab.simulator.simulation import ModelSize, SimulationConfig
-from lasgd.runtime.engine.rounds import MAX_INTERPRETER_S
 from shared.paper_setups import JITTER, RESNET50_BYTES, SLOWDOWN, STEP_S, Setup
 from shared.patch_network import PatchCifar, lr_factor, make_optimizer
 from shared.push_sum_network import without_push_sum_contention
@@ -112,7 +113,7 @@ def _simulate(
         vector,
         samples=round(setup.epochs * task.samples_per_epoch),
         batch_size=task.batch_size,
-        fragments=registry.DEFAULT_FRAGMENTS,
+        fragments=DEFAULT_FRAGMENTS,
         wire="auto" if is_default else "fp32",
         adapts_steps=is_default,
         buckets=DDPOverlapModel(scale * buckets.first_bytes, scale * buckets.other_bytes),

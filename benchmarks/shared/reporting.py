@@ -126,7 +126,7 @@ class Report:
 
     def store(self, out: Path) -> None:
         """Writes the report to `out` atomically."""
-        from lasgd.records.folder.records import write_json_atomically
+        from lasgd.records.folder.run_info import write_json_atomically
 
         out.parent.mkdir(parents=True, exist_ok=True)
         write_json_atomically(out, self.as_json())
@@ -175,7 +175,7 @@ def run_card(settings: dict[str, Any], seeds: Iterable[int]) -> dict[str, Any]:
     """Returns the command, date, settings, seeds, versions and CPU of this run, without host names
     or paths.
     """
-    from lasgd.records.folder.records import environment
+    from lasgd.records.folder.run_info import environment
 
     versions = environment()
     return {

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.elastic.state.end_plan import EndReason
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.lab.recipe.training import lr_factor
 from lasgd.lab.simulator.simulation import (
     SimulationConfig,

@@ -1,23 +1,19 @@
-"""Trains one PyTorch model on unequal machines, and averages their replicas in the background.
+"""Trains one PyTorch model on several machines without waiting for the network.
 
-Each package imports only from the packages that are listed above it:
+The source is cut by product. Each package imports only from those that are listed above it:
 
-    system          the code that differs between Linux, macOS and Windows
-    common          errors, devices, and the validation of messages from peers
-    core            the state and arithmetic of averaging, without I/O
-    algorithms      LASGD and its baselines, as coroutines
-    communication   the network, transports, rendezvous, and the process group of `lasgd run`
-    config          the advanced options of `attach`
-    runtime         the threads and hooks that run an algorithm on a real rank
-    storage         checkpoints, records and the run folder
-    api             `attach` and `connect`
-    ddp             the replacements for DDP, FSDP2 and DeepSpeed
-    launcher        `lasgd run`: invitations, processes, SSH, and Ray Train
-    selftest        `lasgd selftest`: checks of DDP training, and a forecast of its speed
-    emulation       slow links and stragglers, for real and simulated runs
-    recipe          `lasgd train`: image classification
-    lab             the simulator, and comparisons of algorithms
-    commands        the command line
+    system       the operating system, the devices, the environment and the terminal
+    network      encrypted messages, transports, groups of ranks, and a backend for PyTorch
+    records      the run folder and the trackers
+    averaging    LASGD itself: the `Averager`, which both of the next two own
+    ddp          the drop-in for DDP, FSDP2 and DeepSpeed programs
+    elastic      a loop of one's own: its budget, data, members and checkpoints
+    algorithms   the baselines, and the interface for custom algorithms
+    api          `attach` and `connect`
+    launcher     `lasgd run`: invitations, processes, SSH, and Ray Train
+    selftest     `lasgd selftest`: checks of DDP training, and a forecast of its speed
+    lab          tools for research: the classifier, the emulation, the simulator, comparisons
+    commands     the command line
 """
 
 from __future__ import annotations
@@ -48,8 +44,9 @@ if TYPE_CHECKING:
     from lasgd.ddp.wrappers.registration import stats
     from lasgd.elastic.data.sampler import ElasticSampler
     from lasgd.elastic.handle import Averaging
+    from lasgd.elastic.monitoring.stats import RankStats, TrainingStats
+    from lasgd.elastic.progress.config import AveragingConfig
     from lasgd.elastic.recording.recorder import Recorder
-    from lasgd.elastic.state.config import AveragingConfig
     from lasgd.lab.recipe.classifier import load_classifier
     from lasgd.network.rendezvous.group import RankGroup
     from lasgd.system.devices import select_device
@@ -66,7 +63,9 @@ __all__ = [
     "LasgdError",
     "PeerError",
     "RankGroup",
+    "RankStats",
     "Recorder",
+    "TrainingStats",
     "__version__",
     "attach",
     "connect",
@@ -79,11 +78,13 @@ __all__ = [
 
 _LAZY_MODULES = {
     "Averaging": "elastic.handle",
-    "AveragingConfig": "elastic.state.config",
+    "AveragingConfig": "elastic.progress.config",
     "DistributedDataParallel": "ddp.wrappers.data_parallel",
     "ElasticSampler": "elastic.data.sampler",
     "RankGroup": "network.rendezvous.group",
     "Recorder": "elastic.recording.recorder",
+    "RankStats": "elastic.monitoring.stats",
+    "TrainingStats": "elastic.monitoring.stats",
     "attach": "api",
     "connect": "api",
     "fully_shard": "ddp.wrappers.fsdp",

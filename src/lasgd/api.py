@@ -3,40 +3,27 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from torch import nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms import registry
-from lasgd.elastic.arguments import check_arguments, check_model, combine_models, unwrap_optimizers
+from lasgd.algorithms.runs import run_class_of
+from lasgd.elastic.arguments import check_arguments, combine_models, unwrap_optimizers
 from lasgd.elastic.handle import Averaging
-from lasgd.elastic.launcher_link import LauncherLink
-from lasgd.elastic.lighthouse.client import LighthouseRendezvous
-from lasgd.elastic.loop.plan import RunArguments, RunPlan
-from lasgd.elastic.loop.training_run import RankRuntime, close_previous_runs
-from lasgd.elastic.membership.initial_sync import check_writable
-from lasgd.elastic.run_files import RunFiles, create_run_files
-from lasgd.elastic.startup import shared_settings, wait_synchronized
-from lasgd.elastic.state.config import AveragingConfig
-from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.elastic.loop.run_plan import AttachArguments
+from lasgd.elastic.progress.config import AveragingConfig
+from lasgd.elastic.run_files import create_run_files
+from lasgd.elastic.startup import wait_attached, wait_connected
+from lasgd.errors import ConfigurationError
 from lasgd.network.backend.rank_environment import LAUNCH_VARIABLE
-from lasgd.network.messaging.secret import Secret
-from lasgd.network.rendezvous.group import RankGroup, StaticRendezvous
-from lasgd.network.rendezvous.rank_state_file import STATE_FILE
-from lasgd.network.rendezvous.torchrun import wait_peers
+from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.base import Transport
 from lasgd.records.trackers import Tracker
-from lasgd.runtime.construction import wait_workers
-from lasgd.runtime.nodes.role_selection import wait_role
-from lasgd.system import devices
-from lasgd.system.host import raise_open_file_limit
 from lasgd.system.timeouts import ROUND_TIMEOUT_S
-from lasgd.system.user_input import read_variable
 
 if TYPE_CHECKING:
     from lasgd.elastic.recording.recorder import Recorder
@@ -119,69 +106,22 @@ def attach(
             f"config should be a lasgd.AveragingConfig, got {type(config).__name__}"
         )
     resolved = registry.find(algorithm, config.algorithm_settings)
-    arguments = RunArguments(
+    arguments = AttachArguments(
         optimizers=unwrap_optimizers(optimizer),
         samples=samples,
         seconds=seconds,
         batch_size=batch_size,
         algorithm=resolved,
-        adapt_steps=adapt_steps,
+        adapt_steps=adapt_steps and resolved.adapts_steps,
         weighting=weighting,
         timeout_s=timeout_s,
         config=replace(config, wire=resolved.wire(config.wire)),
     )
     is_elastic = group.is_elastic if isinstance(group, RankGroup) else bool(config.lighthouse)
-    check_arguments(arguments, is_elastic)
-    return _wait_attached(combine_models(model), arguments, create_run_files(run, trackers), group)
-
-
-def _wait_attached(
-    model: nn.Module, arguments: RunArguments, files: RunFiles, given: RankGroup | Transport | None
-) -> Averaging:
-    """Runs the steps of `attach`. Collective. If a step fails, the other ranks are told why."""
-    config = arguments.config
-
-    def wait_group() -> RankGroup:
-        if given is None:
-            return connect(config, resumes=files.saves_checkpoints)
-        return given if isinstance(given, RankGroup) else RankGroup.from_transport(given)
-
-    def wait_initial(plan: RunPlan) -> Mapping[int, int]:
-        files.open(plan, shared_settings(plan))
-        _on_error(cleanup, files.release)
-        batch_sizes = wait_synchronized(plan, files)
-        files.wait_restored(plan)
-        return batch_sizes
-
-    close_previous_runs(arguments.optimizers)
-    with _explaining_out_of_memory(), ExitStack() as cleanup:
-        # 1. Is this rank alone, or part of a multi-GPU node?
-        role = wait_role(model, config)
-        _on_error(cleanup, role.close)
-        role.check(arguments.algorithm, has_group=given is not None)
-        check_model(role.module, arguments.optimizers)
-        check_writable(role.module)
-
-        # 2. Connect to the other members.
-        group = role.wait_group(config, wait_group)
-        _on_error(cleanup, group.leave)
-
-        # 3. Agree on the settings and on the initial weights or a checkpoint. Create the workers.
-        workers = wait_workers(replace(arguments, warn=files.warn), role, group, wait_initial)
-
-        # 4. Hook into the optimizers.
-        runtime = RankRuntime(workers)
-        _on_error(cleanup, runtime.close)
-        files.bind(runtime)
-
-        # 5. Continue from the model of a run in progress, or with the progress of the checkpoint.
-        runtime.wait_attached()
-        state = files.wait_resumed(runtime)
-
-        state_file = os.environ.get(STATE_FILE)
-        if state_file and group.is_elastic:  # under `lasgd run`
-            runtime.add_component(LauncherLink(runtime, Path(state_file), files.is_recorded))
-        return Averaging(runtime, state)
+    check_arguments(arguments)
+    resolved.check(arguments, is_elastic)
+    files = create_run_files(run, trackers)
+    return wait_attached(run_class_of(resolved), combine_models(model), arguments, files, group)
 
 
 def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> RankGroup:
@@ -201,43 +141,9 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
         PeerError: If other ranks do not respond within `config.start_timeout_s`.
     """
     _check_launcher()
-    config = config or AveragingConfig()
-    raise_open_file_limit()
-    if config.lighthouse:
-        rank = int(read_variable("LASGD_RANK") or -1)
-        rendezvous = LighthouseRendezvous(
-            config.lighthouse, Secret.from_environment(), config.transport_factory, rank, resumes
-        )
-    else:
-        peers = wait_peers(config.start_timeout_s)
-        rendezvous = StaticRendezvous(config.transport_factory(peers, config.start_timeout_s))
-    return RankGroup(rendezvous, config.start_timeout_s)
+    return wait_connected(config or AveragingConfig(), resumes)
 
 
 def _check_launcher() -> None:
     if LAUNCH_VARIABLE in os.environ:
         raise ConfigurationError("a script that calls lasgd.attach needs `lasgd run --elastic`")
-
-
-@contextmanager
-def _explaining_out_of_memory() -> Iterator[None]:
-    try:
-        yield
-    except RuntimeError as error:
-        if isinstance(error, LasgdError) or not devices.is_out_of_memory(error):
-            raise
-        raise ConfigurationError(
-            "the GPU has run out of memory while lasgd attached to the model. Set the environment "
-            "variable LASGD_AVERAGES_ON=host to keep averaging off the GPU. If that is not enough, "
-            "end other programs that use the GPU, or train fewer parameters"
-        ) from error
-
-
-def _on_error(stack: ExitStack, release: Callable[[str], None]) -> None:
-    """Makes `stack` call `release` with a description of any exception that its block raises."""
-
-    def on_exit(kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
-        if kind is not None:
-            release(f"{kind.__name__}: {error}")
-
-    stack.push(on_exit)

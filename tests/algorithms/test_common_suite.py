@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from lasgd.algorithms import registry
-from lasgd.elastic.state.end_plan import EndReason
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from quadratics import Descent, Run, decaying
 from scripted_driver import Point

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import torch
 
-from lasgd.averaging.model.health import MAX_DRIFT_GROWTH, Health
-from lasgd.averaging.model.hooks import ReplicaHooks
-from lasgd.elastic.state.members import HealthIncident
+from lasgd.averaging.interface.status import Health
+from lasgd.averaging.model.recovery import MAX_DRIFT_GROWTH
+from lasgd.elastic.progress.members import HealthIncident
 from scripted_driver import Point, Ranks, vector
 
 BETA = 0.5
@@ -49,7 +49,7 @@ def test_a_rank_that_diverges_contributes_nothing_from_the_round_on_in_which_it_
     ranks = started()
     before = [ranks.z(rank) for rank in (0, 2, 3)]
     recovered = []
-    ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
+    ranks.replicas[1].recovery.on_reset = lambda: recovered.append(True)
     move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
     ranks.cycle()
     assert ranks.run_states[0].membership.health_incidents == [

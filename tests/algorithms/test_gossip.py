@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from test_topology import mixing_matrix
 
 from lasgd.algorithms.baselines import ad_psgd, sgp
-from lasgd.averaging.interface.rank_counters import RankCounters
 from lasgd.averaging.interface.requests import Receive, ReceivedMessage, Send
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from quadratics import Run
 

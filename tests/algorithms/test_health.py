@@ -6,9 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from lasgd.averaging.model.hooks import ReplicaHooks
-from lasgd.elastic.state.end_plan import EndReason
-from lasgd.elastic.state.members import HealthIncident
+from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.elastic.progress.members import HealthIncident
 from scripted_driver import Point, Ranks, towards, vector
 
 
@@ -28,7 +27,7 @@ def spoil(ranks: Ranks, rank: int, value: float = float("nan"), at: int = 0) -> 
 def test_a_rank_with_nan_or_inf_contributes_nothing_and_takes_the_others_mean(value, fragments, at):
     ranks = three(fragments)
     recovered = []
-    ranks.replicas[1].hooks = ReplicaHooks(on_recovery=lambda: recovered.append(True))
+    ranks.replicas[1].recovery.on_reset = lambda: recovered.append(True)
     spoil(ranks, 1, value, at)
     for _ in range(2 * fragments):  # found at its fragment's turn, then one cycle
         ranks.round()

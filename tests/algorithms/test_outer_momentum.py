@@ -10,8 +10,8 @@ import torch
 
 from helpers import slow
 from lasgd.algorithms import registry
-from lasgd.averaging.interface.rank_counters import RankCounters
 from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
 from lasgd.errors import ConfigurationError
 from quadratics import Run, decaying

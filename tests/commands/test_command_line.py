@@ -12,11 +12,11 @@ import sys
 import types
 from pathlib import Path
 
-import lasgd.recipe
 import pytest
 
 import lasgd
 import lasgd.commands.train
+import lasgd.lab.recipe
 import lasgd.lab.recipe.data.dataset
 import lasgd.lab.recipe.launch
 from lasgd.algorithms import registry
@@ -24,7 +24,7 @@ from lasgd.commands.app import main
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.lab.recipe.launch import TRAIN
 from lasgd.lab.recipe.settings import TrainSettings
-from lasgd.records.folder.records import RunRecord, write_run
+from lasgd.records.folder.run_info import RunRecord, write_run
 
 
 class Launched:
@@ -326,7 +326,7 @@ def torchrun(monkeypatch, launched):
     module = types.ModuleType("lasgd.lab.recipe.rank")
     module.run_rank = lambda *arguments: calls.append(arguments) or 0  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, "lasgd.lab.recipe.rank", module)
-    monkeypatch.setattr(lasgd.recipe, "rank", module, raising=False)
+    monkeypatch.setattr(lasgd.lab.recipe, "rank", module, raising=False)
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "3")
     return calls

@@ -9,7 +9,7 @@ import pytest
 
 from lasgd.commands import watch as module
 from lasgd.commands.app import main
-from lasgd.records.folder.records import write_run
+from lasgd.records.folder.run_info import write_run
 from run_states import record, write_state
 
 

@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from lasgd.ddp.choice.states import TRANSITIONS, Choice, Event, State
-from lasgd.ddp.choice.timing import IterationTimes
+from lasgd.ddp.checks.lockstep import IterationTimes
+from lasgd.ddp.choice.decision import TRANSITIONS, Choice, Event, State
 from lasgd.errors import InternalError
 
 COST_S = 0.002

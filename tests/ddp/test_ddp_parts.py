@@ -17,14 +17,13 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
 import lasgd
-from lasgd.averaging.model.health import PersistenceTest
-from lasgd.ddp.checks.lockstep import Resumed, Status, find_disagreement
+from lasgd.averaging.model.recovery import PersistenceTest
+from lasgd.ddp.checks.lockstep import IterationTimes, Resumed, Status, find_disagreement
 from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.choice.coordinator import Coordinator
+from lasgd.ddp.choice.decision import IterationTimer
 from lasgd.ddp.choice.equalizing import wait_mean
-from lasgd.ddp.choice.link_share import LinkShare
-from lasgd.ddp.choice.timing import IterationTimer, IterationTimes
-from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.ddp.ranks.cluster import Cluster, LinkShare
 from lasgd.ddp.ranks.handshake import AllReduceCost
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.ddp.wrappers import modes
@@ -112,8 +111,8 @@ def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
     monkeypatch, link_bytes_per_s, is_faster
 ):
     now_s = sent_bytes = 0.0
-    monkeypatch.setattr("lasgd.ddp.choice.link_share.time.perf_counter", lambda: now_s)
-    monkeypatch.setattr("lasgd.ddp.choice.link_share.limit_sending_rate", lambda *_: None)
+    monkeypatch.setattr("lasgd.ddp.ranks.cluster.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr("lasgd.ddp.ranks.cluster.limit_sending_rate", lambda *_: None)
     cluster = SimpleNamespace(
         is_fast=False, ring_size=2, nodes=[[0], [1]], cost=AllReduceCost(0, 1e5)
     )
@@ -244,7 +243,7 @@ def test_a_missing_program_is_reported_in_one_line(tmp_path, program):
 @pytest.mark.smoke
 def test_a_program_without_a_wrapper_is_told_so_and_does_not_load_the_runtime(tmp_path):
     script = tmp_path / "train.py"
-    script.write_text("import sys, torch; assert 'lasgd.runtime.workers' not in sys.modules")
+    script.write_text("import sys, torch; assert 'lasgd.averaging.averager' not in sys.modules")
     command = [sys.executable, "-m", "lasgd.ddp", str(script)]
     environment = os.environ | {"RANK": "0"}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=240)

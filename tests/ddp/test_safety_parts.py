@@ -10,11 +10,9 @@ import pytest
 import torch
 
 from lasgd.ddp.checks import marks
-from lasgd.ddp.checks.call_order import Position, find_conflict
-from lasgd.ddp.checks.lockstep import Status
-from lasgd.ddp.checks.norms import NormRatios
+from lasgd.ddp.checks.lockstep import Position, Status, find_conflict
+from lasgd.ddp.checks.norms import FIRST_PAUSE_STEPS, NormRatios, SkipWatch
 from lasgd.ddp.checks.shard_numbers import ShardNumbers
-from lasgd.ddp.checks.skips import FIRST_PAUSE_STEPS, SkipWatch
 from lasgd.ddp.choice import equalizing
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.ranks.handshake import MAX_PROBE_BYTES, Handshake

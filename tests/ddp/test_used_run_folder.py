@@ -10,9 +10,9 @@ import pytest
 
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.ddp.reporting.recording import DdpRecorder
-from lasgd.records.folder.records import read_lines, read_run
+from lasgd.records.folder.run_info import read_lines, read_run
 
-STORED = Path(__file__).parents[1] / "storage" / "run_folder" / "stored" / "1-late"
+STORED = Path(__file__).parents[1] / "records" / "folder" / "stored" / "1-late"
 
 
 @pytest.fixture(autouse=True)

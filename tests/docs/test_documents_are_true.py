@@ -10,10 +10,10 @@ from enum import Enum
 import pytest
 from documents import DOCUMENTS, ROOT, anchors, blocks, text_of, without_blocks
 
+from lasgd.averaging.agreement import lifecycle as phase
+from lasgd.averaging.agreement.lifecycle import LifecyclePhase
 from lasgd.averaging.model import fragment_state
 from lasgd.averaging.model.fragment_state import ResidualState
-from lasgd.averaging.state import lifecycle as phase
-from lasgd.averaging.state.lifecycle import LifecyclePhase
 from lasgd.lab.recipe.settings import MAY_DIFFER, option
 
 SOURCES = sorted((ROOT / "src").rglob("*.py"))

@@ -8,7 +8,7 @@ import os
 
 import pytest
 
-from lasgd.records.folder.records import read_run
+from lasgd.records.folder.run_info import read_run
 from training_runs import running
 from warm_python import Python
 from wide_model import WIDE

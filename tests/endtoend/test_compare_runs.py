@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from lasgd.records.folder.records import read_json
+from lasgd.records.folder.run_info import read_json
 from training_runs import Command, running, wait_until
 from wide_model import WIDE
 

@@ -9,7 +9,7 @@ import pytest
 
 from lasgd.commands.app import main
 from lasgd.launcher.network.invitation import Invitation
-from lasgd.records.folder.records import read_run
+from lasgd.records.folder.run_info import read_run
 from run_states import read_progress
 from training_runs import Command, finished, running, wait_until
 

@@ -11,7 +11,7 @@ import time
 
 import pytest
 
-from lasgd.records.folder.records import has_checkpoint, read_run
+from lasgd.records.folder.run_info import has_checkpoint, read_run
 from training_runs import (
     Command,
     Ranks,
@@ -134,7 +134,7 @@ import time
 import torch
 from torch import nn
 
-from lasgd.averaging.model.health import DivergenceDetector
+from lasgd.averaging.model.recovery import DivergenceDetector
 
 examined = []  # one entry for each drift of this rank that was examined
 

@@ -16,11 +16,11 @@ import torch
 import lasgd
 from lasgd.averaging import reducer as averager
 from lasgd.elastic.lighthouse.membership_service import MembershipService
+from lasgd.elastic.loop import rounds
 from lasgd.errors import PeerError
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
 from lasgd.network.rendezvous.group import RankGroup
-from lasgd.runtime.engine import rounds
 from warm_python import server
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

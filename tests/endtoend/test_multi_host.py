@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lasgd.records.folder.records import read_run
+from lasgd.records.folder.run_info import read_run
 from training_runs import finished, wait_checkpoint, wait_until
 from two_hosts import TwoHosts, two_hosts
 from warm_python import Python

@@ -15,7 +15,7 @@ import lasgd
 from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_server import StoreServer
-from lasgd.records.folder.records import read_run
+from lasgd.records.folder.run_info import read_run
 from ports import free_port
 from run_states import read_progress
 from training_runs import wait_until

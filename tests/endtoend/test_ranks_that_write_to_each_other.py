@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from lasgd.algorithms import registry
-from lasgd.records.folder.records import RunRecord, read_lines, read_run
+from lasgd.records.folder.run_info import RunRecord, read_lines, read_run
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from lasgd.elastic.checkpoint.file_format import read_newest
-from lasgd.records.folder.records import read_lines, read_run
+from lasgd.records.folder.run_info import read_lines, read_run
 from training_runs import (
     Command,
     Ranks,

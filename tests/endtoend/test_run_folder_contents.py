@@ -14,7 +14,7 @@ from lasgd.lab.recipe import evaluation
 from lasgd.lab.recipe.data.dataset import open_data, open_validation
 from lasgd.lab.recipe.evaluation import evaluate
 from lasgd.lab.recipe.models import build_model
-from lasgd.records.folder.records import read_lines, read_run
+from lasgd.records.folder.run_info import read_lines, read_run
 from training_runs import Command, Ranks, finished, running
 from wide_model import WIDE
 

@@ -13,8 +13,9 @@ import time
 import pytest
 
 from lasgd.averaging.interface.status import HEADER_COLUMNS
-from lasgd.network.transport.cost import ring_all_reduce_s, ring_bytes_sent
-from lasgd.records.folder.records import read_run
+from lasgd.lab.emulation.cluster.cost import ring_all_reduce_s
+from lasgd.network.transport.peers import ring_bytes_sent
+from lasgd.records.folder.run_info import read_run
 from training_runs import Ranks, finished, running, wait_checkpoint
 from wide_model import BYTES, WIDE
 

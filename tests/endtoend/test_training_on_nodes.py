@@ -11,7 +11,7 @@ import torch
 
 from lasgd.lab.recipe import rank
 from lasgd.lab.recipe.settings import TrainSettings
-from lasgd.records.folder.records import read_lines, read_run
+from lasgd.records.folder.run_info import read_lines, read_run
 from run_states import read_progress
 from training_runs import (
     Command,

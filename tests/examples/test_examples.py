@@ -12,7 +12,7 @@ import torch
 from PIL import Image
 
 from example_diffs import EXAMPLES, changed_lines
-from lasgd.records.folder.records import read_run
+from lasgd.records.folder.run_info import read_run
 from training_runs import Command, running
 
 TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")

@@ -11,7 +11,7 @@ from lasgd.commands import compare as command
 from lasgd.commands.app import main
 from lasgd.lab.compare import runner
 from lasgd.lab.compare.plan import first_crossing
-from lasgd.records.folder.records import RunRecord, append_metrics, read_json, write_run
+from lasgd.records.folder.run_info import RunRecord, append_metrics, read_json, write_run
 
 BEST_LRS = {"lasgd": 0.1, "sync_sgd": 0.2, "sgp": 0.4}
 SECONDS = {"lasgd": 10.0, "sync_sgd": 40.0, "sgp": 20.0}

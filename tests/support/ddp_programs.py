@@ -28,7 +28,8 @@ from torch.nn.utils import prune
 
 import lasgd
 from lasgd.ddp.checks import lockstep
-from lasgd.ddp.choice.timing import IterationTimer, IterationTimes
+from lasgd.ddp.checks.lockstep import IterationTimes
+from lasgd.ddp.choice.decision import IterationTimer
 from lasgd.ddp.ranks.handshake import AllReduceCost, Handshake
 from lasgd.ddp.wrappers.data_parallel import TorchDDP
 from lasgd.network.rendezvous.broadcast import digest

@@ -31,6 +31,7 @@ from lasgd.averaging.model.replica import Replica
 from lasgd.ddp.choice import background as engine
 from lasgd.ddp.wrappers.registration import current_coordinator
 from lasgd.network.rendezvous.broadcast import digest
+from lasgd.selftest.checks import observe_rounds
 from simulated_device import collectives, memory
 
 TIMEOUT_S = 280
@@ -90,7 +91,7 @@ class Training:
 
     @property
     def context(self) -> Any:
-        return current_coordinator().monitor.engine.context
+        return current_coordinator().background.averager
 
     def step(self, count: int = 1, pause_s: float = 0.005) -> None:
         for _ in range(count):
@@ -112,7 +113,7 @@ class Training:
                 self.means[context.run_state.round] = digest(mean.cpu())
             time.sleep(round_s)
 
-        current_coordinator().monitor.engine.on_round(after_round)
+        observe_rounds(after_round)
 
     def step_for_rounds(self, rounds: int, pause_s: float = 0.005) -> None:
         """Takes the same steps on all ranks, until each leader has had that many more rounds."""

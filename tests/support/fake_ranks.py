@@ -20,7 +20,7 @@ FAKE_RANK = """
 import json, os, signal, socket, sys, time
 from pathlib import Path
 from lasgd.errors import ConfigurationError, DataError, PeerError
-from lasgd.network.rendezvous.rank_state_file import announce_process
+from lasgd.system.launcher_protocol import announce_process
 from portable_processes import kill_as_the_task_manager_does
 
 rank, lines = os.environ["RANK"], []

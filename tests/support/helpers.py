@@ -153,12 +153,12 @@ needs_muon = needs_torch("2.9", "PyTorch has no Muon")
 def record_resets(averaging: Any, resets: list[int] | None = None) -> list[int]:
     """Returns a list to which the rank is added whenever it is reset to the mean of the others."""
     found = [] if resets is None else resets
-    sync = averaging.runtime.workers.sync
-    record_recovery = sync.record_recovery
+    recovery = averaging.runtime.replica.recovery
+    on_reset = recovery.on_reset
 
     def record() -> None:
-        record_recovery()
+        on_reset()
         found.append(averaging.rank)
 
-    sync.record_recovery = record
+    recovery.on_reset = record
     return found

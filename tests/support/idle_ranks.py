@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
 from lasgd.lab.simulator.driver import SimulatedCluster
 from lasgd.lab.simulator.simulation import SimulationConfig, build_cluster

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from lasgd.algorithms.baselines.subroutines import local_steps
 from lasgd.algorithms.registry import Algorithm
 from lasgd.averaging.interface.requests import AllReduceMean, Requests
 from lasgd.averaging.model.replica import Replica
-from lasgd.core.subroutines import local_steps
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 
 
 def compute(replica: Replica, run_state: SharedRunState) -> Requests:

@@ -61,4 +61,4 @@ class MirrorTransport:
         raise NotImplementedError("mirrored peers take part only in the rounds of lasgd")
 
     abort = leave = _do_nothing
-    wait_all_to_all = wait_all_gather = wait_gradient_group = wait_p2p = _refuse
+    wait_all_to_all = wait_all_gather = wait_p2p = _refuse

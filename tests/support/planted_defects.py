@@ -62,7 +62,7 @@ def ignore_overflow(original: Callable) -> Callable:
     return wait_overflow_shared
 
 
-CODECS = "lasgd.averaging.compression.codec_implementations"
+CODECS = "lasgd.averaging.compression.codecs"
 DEFECTS = {
     "a wrong codec": Defect(
         f"{CODECS}.Int8Codec.add_decoded",
@@ -98,12 +98,12 @@ DEFECTS = {
         r"FAILED on rank 1 \(equal means in fp32 rounds\): the mean of round \d+ differs",
     ),
     "an overflow that is not shared": Defect(
-        "lasgd.ddp.choice.reduction.DdpReduction._wait_overflow_shared",
+        "lasgd.ddp.wrappers.gradient_hooks.DdpReduction._wait_overflow_shared",
         ignore_overflow,
         r"FAILED on ranks 0, 1 \(GradScaler\): this rank has not skipped",
     ),
     "averages on a full GPU": Defect(
-        "lasgd.averaging.placement._has_room",
+        "lasgd.averaging.placement.has_room",
         lambda _: lambda *_: True,
         r"FAILED on rank 1 \(a nearly full GPU\): the averages are in the other place",
         needs_device=True,
@@ -114,7 +114,7 @@ DEFECTS = {
         r"FAILED on ranks 0, 1 \(a fallback to exact DDP\): the replicas differ",
     ),
     "an exit that does not wait for the round": Defect(
-        "lasgd.runtime.lifecycle.component.COMPUTATION_TIMEOUT_S",
+        "lasgd.averaging.communicator.COMPUTATION_TIMEOUT_S",
         lambda _: 0.0,
         r"FAILED on rank 1 \(an exit within a round\): the process was killed by SIGABRT",
     ),

@@ -18,10 +18,9 @@ import torch
 from torch import Tensor
 
 from lasgd.algorithms import registry
-from lasgd.averaging.interface.rank_counters import RankCounters
-from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster
 from lasgd.lab.simulator.rank_state import SimulatedRank
@@ -133,7 +132,7 @@ class Run:
             for r, (model, target) in enumerate(zip(self.models, targets, strict=True))
         ]
         for replica, work in zip(self.replicas, self.works, strict=True):
-            replica.hooks = ReplicaHooks(on_recovery=work.velocity.clear)
+            replica.recovery.on_reset = work.velocity.clear
         each = [step_s] * n if isinstance(step_s, int | float) else step_s
         self.ranks = [
             SimulatedRank(

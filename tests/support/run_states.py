@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from lasgd.records.folder.progress import ProgressWriter, read_state
-from lasgd.records.folder.records import PROGRESS_FILE, RunRecord, read_lines
+from lasgd.records.folder.run_info import PROGRESS_FILE, RunRecord, read_lines
 
 
 def write_state(out: Path, elapsed_s: float = 10.0, ranks: int = 2, notes=()) -> None:

@@ -15,7 +15,6 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
-from lasgd.averaging.interface.rank_counters import RankCounters
 from lasgd.averaging.interface.requests import (
     AllReduceMean,
     AllReduceResult,
@@ -26,10 +25,10 @@ from lasgd.averaging.interface.requests import (
     WaitLastStep,
     WaitNextRound,
 )
-from lasgd.averaging.interface.status import RankStatusField, full_row, own_header
+from lasgd.averaging.interface.status import RankCounters, RankStatusField, full_row, own_header
 from lasgd.averaging.model.fragment_state import ResidualState
 from lasgd.averaging.model.replica import Replica
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 
 
 class Ranks:

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.network.transport.base import P2PMessage, Rows
-from lasgd.network.transport.cost import ring_bytes_sent, total_bytes
+from lasgd.network.transport.peers import ring_bytes_sent, total_bytes
 
 
 class ScriptedNetwork:

@@ -200,7 +200,7 @@ def failing_column():
 
     def may_step(step):
         if (RANK % 2, step) == (1, 20):
-            ddp_programs.coordinator()._engine.context.lifecycle.fail(
+            ddp_programs.coordinator().background.averager.lifecycle.fail(
                 lasgd.PeerError("planted"), ""
             )
         return True

@@ -1,9 +1,9 @@
-"""The programs whose run folders are kept in tests/storage/run_folder/stored.
+"""The programs whose run folders are kept in tests/records/folder/stored.
 
 Those folders stand for what users have on their disks, so they are never edited or written again.
 When a format changes, add the folders of the new one:
 
-    python tests/support/stored_runs.py tests/storage/run_folder/stored/NAME
+    python tests/support/stored_runs.py tests/records/folder/stored/NAME
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from lasgd.records.folder.records import RunRecord, read_run
+from lasgd.records.folder.run_info import RunRecord, read_run
 from lasgd.records.folder.versions import find_checkpoints
 from ports import free_port
 from warm_python import Python

@@ -1,10 +1,44 @@
-"""The training algorithms, written as coroutines without I/O or threads.
+"""The baselines, and everything that a custom algorithm needs (docs/how-to/custom-algorithm.md).
 
-An algorithm yields requests such as "compute a gradient" or "all-reduce these values"
-(averaging/interface/requests.py). A driver executes them, either on a real rank or in the simulator,
-so each algorithm has only one implementation.
+registry     the algorithms by name
+baselines/   synchronous SGD, gossip and a parameter server, as coroutines
+averagers    run those coroutines on a real rank, with p2p_worker; lab/simulator does so too
+runs         what `attach` does differently for them
 
-    lasgd        the algorithm of this library
-    baselines/   the algorithms that it is compared with
-    registry     the names of all algorithms, and what each supports
+LASGD itself is averaging/lasgd.py.
 """
+
+from lasgd.algorithms.registry import Algorithm
+from lasgd.averaging.interface.requests import (
+    AllReduceMean,
+    ComputeGradient,
+    FailedResponse,
+    MessageChannel,
+    Receive,
+    Send,
+    StepOptimizer,
+    StopResponse,
+    WaitGossipEnd,
+    WaitNextGossip,
+    WaitNextRound,
+)
+from lasgd.averaging.lasgd import background_final_average, compute, final_average
+
+__all__ = [
+    "Algorithm",
+    "AllReduceMean",
+    "ComputeGradient",
+    "FailedResponse",
+    "MessageChannel",
+    "Receive",
+    "Send",
+    "StepOptimizer",
+    "StopResponse",
+    "WaitGossipEnd",
+    "WaitNextGossip",
+    "WaitNextRound",
+    "background_final_average",
+    "compute",
+    "final_average",
+    "registry",
+]

@@ -1,4 +1,4 @@
-"""Looks up training algorithms by name and describes the capabilities of each."""
+"""Looks up training algorithms by name."""
 
 from __future__ import annotations
 
@@ -6,21 +6,27 @@ import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
-from lasgd.algorithms.baselines import ad_psgd, d_psgd, osgp, parameter_server, sgp, sync_sgd
+from lasgd.algorithms.baselines import (
+    ad_psgd,
+    d_psgd,
+    osgp,
+    parameter_server,
+    sgp,
+    subroutines,
+    sync_sgd,
+)
 from lasgd.averaging import lasgd
-from lasgd.averaging.compression.controller import MIN_SPARSE_ELEMENTS
 from lasgd.averaging.interface.requests import Requests
+from lasgd.averaging.round_options import count_fragments
 from lasgd.averaging.update_rule.hyperparameters import MAX_LOCAL_MOMENTUM
-from lasgd.core import subroutines
+from lasgd.elastic.loop.run_plan import AttachArguments
 from lasgd.errors import ConfigurationError, unknown_name_error
 
 CoroutineFactory = Callable[..., Requests]
 """Creates one of an algorithm's coroutines from (replica, run_state). The algorithm's settings are
 already bound."""
-
-DEFAULT_FRAGMENTS = 4
 
 MAX_MOMENTUM_GAIN = 40.0
 """The maximum factor by which local and outer momentum together may amplify a gradient. Momentum
@@ -40,15 +46,6 @@ class Algorithm:
     """The coroutine that handles point-to-point messages in the background, if any."""
     settings: Any = None
     """The algorithm's own settings, a frozen dataclass; None if it has none."""
-    supports_fragments: bool = False
-    """True if the model can be averaged one fragment per round. Otherwise it is always averaged
-    whole."""
-    supports_compression: bool = False
-    """True if rounds may use a compressed wire format, because the algorithm feeds the compression
-    error back."""
-    supports_outer_momentum: bool = False
-    """True if some of the optimizer's momentum can be converted to outer momentum
-    (averaging/update_rule/hyperparameters.py)."""
     supports_elastic: bool = False
     """True if ranks may join and leave between rounds."""
     averages_gradients: bool = False
@@ -58,42 +55,48 @@ class Algorithm:
     """True if ranks exchange updates point-to-point, and all-reduce only the header and the final
     average."""
 
+    adapts_steps: ClassVar[bool] = False
+    """Whether the update rule may derive local hyperparameters and an outer momentum."""
+
     def fragments(
         self, requested: int | Literal["auto"], elements: int, adapts_steps: bool = False
     ) -> int:
         """Returns the number of fragments for a model with `elements` averaged values."""
-        if not self.supports_fragments:
-            return 1
-        if requested != "auto":
-            return requested
-        # Fragments save memory, make sparse rounds cheaper, and keep outer momentum stable. A tiny
-        # model without outer momentum needs none of that.
-        if adapts_steps or self.keeps_mean or elements >= MIN_SPARSE_ELEMENTS:
-            return DEFAULT_FRAGMENTS
         return 1
 
     def steps_per_round(self, requested: float | Literal["auto"]) -> float | Literal["auto"]:
-        """Returns the local steps between rounds. Without fragments, "auto" means 1."""
-        if requested == "auto" and not self.supports_fragments:
-            return 1.0
-        return requested
+        """Returns the local steps between rounds."""
+        return 1.0 if requested == "auto" else requested
 
     def wire(self, requested: str) -> str:
-        """Returns the `requested` wire format. Without compression, "auto" means "fp32".
-
-        Raises ConfigurationError if a compressed format is requested but not supported.
-        """
-        if self.supports_compression:
-            return requested
+        """Returns the wire format. Raises ConfigurationError if `requested` is not supported."""
         if requested not in ("fp32", "auto"):
-            capable = [name for name in names() if _ALGORITHMS[name].supports_compression]
-            supported = ", ".join(capable)
             raise ConfigurationError(
                 f"wire format {requested}: {self.name} has no error feedback for quantization. The "
-                f"format is for {supported}; omit it, or in a comparison set it per entry, as in "
-                f"{supported}:wire={requested}"
+                "format is for lasgd; omit it, or in a comparison set it per entry, as in "
+                f"lasgd:wire={requested}"
             )
         return "fp32"
+
+    def check(self, arguments: AttachArguments, is_elastic: bool) -> None:
+        """Raises ConfigurationError if these arguments of `attach` need another algorithm."""
+        if arguments.config.ddp and not self.averages_gradients:
+            raise ConfigurationError(
+                f"ddp=True is for algorithms that average gradients, and {self.name} averages "
+                "replicas"
+            )
+        if is_elastic and not self.supports_elastic:
+            raise ConfigurationError(
+                f"{self.name} does not support elastic runs; remove the lighthouse"
+            )
+
+        # Synchronous ranks take equally many steps, so their shards count equally anyway.
+        is_weighted = arguments.can_weight or self.is_synchronous
+        if arguments.weighting == "shard" and not is_weighted:
+            raise ConfigurationError(
+                'weighting="shard" scales the learning rate of each rank, so it needs '
+                'algorithm="lasgd", adapt_steps=True and optimizers with a numeric learning rate'
+            )
 
     def check_momentum(self, momentum: float) -> None:
         """Raises ConfigurationError if local and outer momentum together are too strong.
@@ -114,16 +117,14 @@ class Algorithm:
             )
 
     @property
+    def outer_momentum(self) -> float | None:
+        """The configured momentum of LASGD's corrections, or None if it is left to the rule."""
+        return None
+
+    @property
     def keeps_mean(self) -> bool:
         """True if replicas must store the latest mean, for a configured outer momentum."""
         return getattr(self.settings, "keeps_mean", False)
-
-    @property
-    def outer_momentum(self) -> float | None:
-        """The configured momentum of LASGD's corrections, or None if it is left to the rule."""
-        # A custom algorithm may have a setting of the same name, for an outer step of its own.
-        is_lasgd = isinstance(self.settings, lasgd.AlgorithmSettings)
-        return self.settings.outer_momentum if is_lasgd else None
 
     @property
     def is_synchronous(self) -> bool:
@@ -132,6 +133,31 @@ class Algorithm:
             return False
         # The background rounds of a point-to-point algorithm carry only the header.
         return self.communicate is None or self.uses_p2p
+
+
+class Lasgd(Algorithm):
+    """LASGD, which alone has fragments, compression and the update rule."""
+
+    adapts_steps = True
+
+    def fragments(
+        self, requested: int | Literal["auto"], elements: int, adapts_steps: bool = False
+    ) -> int:
+        """Returns the number of fragments for a model with `elements` averaged values."""
+        return count_fragments(requested, elements, adapts_steps or self.keeps_mean)
+
+    def steps_per_round(self, requested: float | Literal["auto"]) -> float | Literal["auto"]:
+        """Returns `requested`, because the rounds find their own pace."""
+        return requested
+
+    def wire(self, requested: str) -> str:
+        """Returns `requested`."""
+        return requested
+
+    @property
+    def outer_momentum(self) -> float | None:
+        """The configured momentum of the corrections, or None if it is left to the rule."""
+        return self.settings.outer_momentum
 
 
 def _p2p_algorithm(module: Any) -> Algorithm:
@@ -149,14 +175,11 @@ def _p2p_algorithm(module: Any) -> Algorithm:
 _ALGORITHMS = {
     algorithm.name: algorithm
     for algorithm in (
-        Algorithm(
+        Lasgd(
             "lasgd",
             lasgd.compute,
             lasgd.communicate,
             settings=lasgd.AlgorithmSettings(),
-            supports_fragments=True,
-            supports_compression=True,
-            supports_outer_momentum=True,
             supports_elastic=True,
         ),
         Algorithm(

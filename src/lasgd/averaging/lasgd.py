@@ -35,18 +35,19 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from lasgd.averaging.agreement.run_state import EndReason, RunState
 from lasgd.averaging.interface.requests import (
+    AllReduceInput,
     AllReduceMean,
     ComputeGradient,
     FailedResponse,
     Requests,
     StepOptimizer,
     StopResponse,
+    WaitLastStep,
     WaitNextRound,
 )
 from lasgd.averaging.model.replica import Replica
-from lasgd.core.subroutines import background_final_average, weighted_by_speed
-from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError
 
 
@@ -74,7 +75,7 @@ class AlgorithmSettings:
         return bool(self.outer_momentum)
 
 
-def compute(replica: Replica, run_state: SharedRunState) -> Requests:
+def compute(replica: Replica, run_state: RunState) -> Requests:
     """Takes local steps on the training thread, without waiting for rounds.
 
     The loop has no end of its own. The driver stops resuming it when training is over.
@@ -90,9 +91,7 @@ def compute(replica: Replica, run_state: SharedRunState) -> Requests:
         replica.hand_over()
 
 
-def communicate(
-    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
-) -> Requests:
+def communicate(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs rounds in the background until the run ends, and then makes all replicas identical."""
     # `run_state` holds the schedule that the ranks have agreed on: the time and kind of the next
     # round, and the end. All ranks therefore take the same branch in every round, and their
@@ -111,7 +110,7 @@ def communicate(
 
 
 def average_fragment(
-    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
+    replica: Replica, run_state: RunState, settings: AlgorithmSettings
 ) -> Requests:
     """Runs one round on the next fragment: snapshot, average and correct."""
     fragment = replica.next_fragment()
@@ -152,9 +151,59 @@ def average_fragment(
         replica.writes.resolve(run_state.writes)
 
 
-def agree_on_scales(replica: Replica, run_state: SharedRunState) -> Requests:
+def agree_on_scales(replica: Replica, run_state: RunState) -> Requests:
     """Runs a round that finds the parameters whose updates compression would otherwise lose."""
     outcome = yield AllReduceMean(replica.scales.contribution(replica.layout))
     run_state.agree(outcome)
     if not isinstance(outcome, FailedResponse):
         run_state.scales.record(outcome.values, replica.layout.slot_names)
+
+
+def weighted_by_speed(
+    sent: AllReduceInput, replica: Replica, run_state: RunState
+) -> AllReduceInput:
+    """Returns `sent` with this rank's weight, which is below 1 for a slower rank."""
+    weight = run_state.weight(replica.counters.rank, sent.has_update)
+    if weight == 1.0:
+        return sent
+    return replace(sent, weight=sent.weight * weight)
+
+
+def final_average(replica: Replica, run_state: RunState) -> Requests:
+    """Averages all replicas in full precision at the end of the run.
+
+        x <- mean_j (x_j + r_j) ;  r <- 0          x: parameters, r: pending corrections
+
+    The result is only stored. `replica.final.apply()` then applies all fragments at once.
+
+    All ranks start the final average after the same round, and local steps that finish meanwhile
+    are discarded. It is skipped after divergence and after `EndReason.STOP`, and a failure leaves
+    the model as it is. A rank that holds NaN or Inf receives the other ranks' mean; if all ranks
+    do, the run ends as diverged.
+
+    If the link is too slow for a full-precision average, the driver answers with the latest mean
+    instead, once it has verified that this mean is equal on all ranks.
+    """
+    if not run_state.has_final_average:
+        return
+    replica.final.freeze()
+
+    for fragment in replica.fragments:
+        sent = weighted_by_speed(replica.snapshot(fragment), replica, run_state)
+        outcome = yield AllReduceMean(sent, exact=True)
+        if isinstance(outcome, FailedResponse):
+            return
+        if outcome.values is None:  # every rank has weight 0
+            run_state.end_now(EndReason.DIVERGED)
+            return
+        replica.final.adopt(fragment, outcome)
+
+
+def background_final_average(replica: Replica, run_state: RunState) -> Requests:
+    """Runs `final_average` on the communicator thread."""
+    if run_state.has_final_average:
+        # This thread must not read the model, so it needs the last local step from the training
+        # thread. The wait is bounded; if it times out, the latest copies are averaged instead.
+        yield WaitLastStep()
+        replica.final.release_copies()
+    yield from final_average(replica, run_state)

@@ -1,6 +1,7 @@
 """Computes the mean of one round over the transport, in full precision or compressed.
 
-averaging/compression/compressed_all_reduce.py has the arithmetic of compressed rounds. This module moves
+averaging/compression/compressed_all_reduce.py has the arithmetic of compressed rounds. This module
+moves
 their data.
 """
 
@@ -18,8 +19,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.averaging.compression.codec_implementations import tile_size
-from lasgd.averaging.compression.codecs import Codec
+from lasgd.averaging.agreement.run_state import RunState
+from lasgd.averaging.compression.codecs import Codec, tile_size
 from lasgd.averaging.compression.compressed_all_reduce import CompressedAllReduce, CompressedRound
 from lasgd.averaging.interface.requests import (
     AllReduceInput,
@@ -30,7 +31,6 @@ from lasgd.averaging.interface.requests import (
 from lasgd.averaging.interface.status import RankStatusField, check_header
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.tensors.stream_fences import StagingBuffer
-from lasgd.elastic.state.shared_state import SharedRunState
 from lasgd.errors import PeerError
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.base import Segment
@@ -50,12 +50,12 @@ MAX_BUFFER_BLOCKS = 64
 MIN_BUFFER_BLOCK elements, and there are at most about MAX_BUFFER_BLOCKS blocks."""
 
 
-class Averager:
+class Reducer:
     """Computes the weighted mean of all ranks' tensors with a full-precision all-reduce."""
 
     def __init__(self, group: RankGroup, replica: Replica):
-        self._group = group
-        self._replica = replica
+        self.group = group
+        self.replica = replica
         self._buffer = StagingBuffer(replica.fences.host_buffer)
 
     def wait_mean(
@@ -69,13 +69,13 @@ class Averager:
         if sent.values.numel():
             # The all-reduce works in place, but the correction needs the sent values afterwards.
             # The scales of a tiny model may be larger than any fragment.
-            capacity = max(self._replica.store.max_fragment_size, sent.values.numel())
+            capacity = max(self.replica.store.max_fragment_size, sent.values.numel())
             vector = self._buffer.view_like(sent.values, capacity).copy_(sent.values)
         else:
-            vector = torch.empty(0, dtype=self._replica.layout.dtype)
+            vector = torch.empty(0, dtype=self.replica.layout.dtype)
         if sent.weight != 1.0:
             vector.mul_(sent.weight)
-        _, arrived_s = self._group.wait_all_reduce(header, vector, timeout_s)
+        _, arrived_s = self.group.wait_all_reduce(header, vector, timeout_s)
         self._check(header)
         weight = math.fsum(_weights(header))
         if not weight:  # no rank has contributed
@@ -85,7 +85,7 @@ class Averager:
 
     def _check(self, header: Tensor) -> None:
         """Raises MalformedMessageError for an invalid header. Call it before the mean changes."""
-        check_header(header.numpy(), self._group.members)
+        check_header(header.numpy(), self.group.members)
 
     def follow_replica(self) -> None:
         """Called after the replica has replaced its memory. The base class has nothing to do."""
@@ -103,10 +103,10 @@ class _AveragedBuffers(NamedTuple):
     arrived_s: float
 
 
-class CompressingAverager(Averager):
+class CompressingReducer(Reducer):
     """Computes means in the wire format that the run has chosen for each round."""
 
-    def __init__(self, group: RankGroup, replica: Replica, run_state: SharedRunState):
+    def __init__(self, group: RankGroup, replica: Replica, run_state: RunState):
         super().__init__(group, replica)
         self._run_state = run_state
         self._format = run_state.round_format
@@ -119,8 +119,8 @@ class CompressingAverager(Averager):
     @property
     def _latest_mean(self) -> Tensor:
         """The replica's own vector, which compressed rounds update in place."""
-        assert self._replica.latest_mean is not None
-        return self._replica.latest_mean.values
+        assert self.replica.latest_mean is not None
+        return self.replica.latest_mean.values
 
     def wait_mean(
         self, request: AllReduceMean, header: Tensor, timeout_s: float
@@ -128,7 +128,7 @@ class CompressingAverager(Averager):
         """Runs one round and returns the mean and its arrival time. Raises PeerError."""
         sent = request.sent
         codec = self._run_state.codec
-        if request.exact and self._run_state.end_plan.uses_latest_mean:
+        if request.exact and self._run_state.uses_latest_mean:
             # The link is too slow for an exact final average, so the latest mean replaces it.
             verified = self._wait_verified(sent, header, timeout_s)
             if verified is not None:
@@ -147,7 +147,7 @@ class CompressingAverager(Averager):
         self, codec: Codec, sent: AllReduceInput, header: Tensor, timeout_s: float
     ) -> tuple[AllReduceResult, float]:
         """Encodes and exchanges the values, and adds the resulting update to the latest mean."""
-        group = self._group
+        group = self.group
         self._buffer.release()  # only fp32 rounds use it
         is_sparse = codec.name == "sparse"
         end = sent.begin + sent.values.numel()
@@ -170,7 +170,7 @@ class CompressingAverager(Averager):
                 buffer_bytes = buffers.sent_bytes
                 arrived_s = buffers.arrived_s
             payload_bytes = group.world_size * self._row_bytes(codec)
-            ends_cycle = end == self._replica.layout.size
+            ends_cycle = end == self.replica.layout.size
             self._format.count_sparse_round(payload_bytes, buffer_bytes, ends_cycle)
 
         # The latest mean changes only after the last communication that can fail, so that a failed
@@ -193,17 +193,17 @@ class CompressingAverager(Averager):
             sent = replace(sent, values=sent.values[:parameters])
         if not sent.values.numel():
             return None
-        capacity = self._replica.store.max_fragment_size
+        capacity = self.replica.store.max_fragment_size
         return self._all_reduce.encode(codec, sent, self._format.owners, capacity)
 
     def _row_bytes(self, codec: Codec) -> int:
         """Returns the encoded size of one rank's share of the largest fragment."""
-        elements = self._replica.store.max_fragment_size
-        return elements * codec.block_bytes // (codec.block * self._group.world_size)
+        elements = self.replica.store.max_fragment_size
+        return elements * codec.block_bytes // (codec.block * self.group.world_size)
 
     def _split_blocks(self, codec: Codec, blocks: range) -> list[range]:
         """Returns the blocks of each segment."""
-        is_pipelined = bool(self._group.links())  # Gloo reports no links
+        is_pipelined = bool(self.group.links())  # Gloo reports no links
         min_bytes = PIPELINED_SEGMENT_BYTES if is_pipelined else SEQUENTIAL_SEGMENT_BYTES
         count = min(MAX_SEGMENTS, len(blocks), max(1, self._row_bytes(codec) // min_bytes))
         boundaries = [len(blocks) * index // count for index in range(count + 1)]
@@ -215,7 +215,7 @@ class CompressingAverager(Averager):
         """Scatters, reduces and gathers the rows of a round. Returns the arrival time."""
         # A CPU reduces one segment while the next travels. A GPU reduces all of them at once,
         # because it is fast, and each result costs kernel launches and a synchronization.
-        is_batched = not self._replica.fences.is_on_host
+        is_batched = not self.replica.fences.is_on_host
 
         def reduce(blocks: range) -> None:
             if not is_batched:
@@ -228,7 +228,7 @@ class CompressingAverager(Averager):
             outgoing, incoming, gathered = encoded.rows(blocks)
             reduce_segment = partial(reduce, blocks)
             segments.append(Segment(outgoing, incoming, reduce_segment, gathered, is_batched))
-        arrived_s = self._group.wait_scatter_gather(header, segments, timeout_s)
+        arrived_s = self.group.wait_scatter_gather(header, segments, timeout_s)
 
         self._abort_on_error(encoded.check_gathered)
         return arrived_s
@@ -239,9 +239,9 @@ class CompressingAverager(Averager):
             check()
         except PeerError as error:
             # An elastic run continues, and would not report the error otherwise.
-            where = f"rank {self._group.rank}: round {self._run_state.round + 1}"
+            where = f"rank {self.group.rank}: round {self._run_state.round + 1}"
             logging.getLogger("lasgd").warning(f"{where}: {error}")
-            self._group.abort()
+            self.group.abort()
             raise
 
     def _wait_buffers(
@@ -251,7 +251,7 @@ class CompressingAverager(Averager):
         end = sent.begin + sent.values.numel()
         # On a GPU, one copy is cheaper than a synchronization for each block.
         both = [sent.values[-sent.buffers :], self._all_reduce.latest[end - sent.buffers : end]]
-        if not self._replica.fences.is_on_host:
+        if not self.replica.fences.is_on_host:
             both = torch.stack(both).cpu()
         own, latest = both
         block_size = max(MIN_BUFFER_BLOCK, sent.buffers // MAX_BUFFER_BLOCKS)
@@ -263,7 +263,7 @@ class CompressingAverager(Averager):
             has_changed = bool(sent.weight) and not torch.equal(block, latest_block)
             own_votes.append(float(has_changed))
         votes = torch.tensor(own_votes)
-        _, arrived_s = self._group.wait_all_reduce(votes, torch.empty(0), timeout_s)
+        _, arrived_s = self.group.wait_all_reduce(votes, torch.empty(0), timeout_s)
         changed = votes.nonzero().view(-1).tolist()
 
         changed_blocks = [own_blocks[index] for index in changed]
@@ -271,7 +271,7 @@ class CompressingAverager(Averager):
         total.mul_(sent.weight)
         if changed:
             placeholder = header.new_zeros(len(header), 1)  # `header` has been summed already
-            _, arrived_s = self._group.wait_all_reduce(placeholder, total, timeout_s)
+            _, arrived_s = self.group.wait_all_reduce(placeholder, total, timeout_s)
 
         def write(target: Tensor) -> None:
             means = total.div_(math.fsum(_weights(header)))
@@ -286,7 +286,7 @@ class CompressingAverager(Averager):
         self, sent: AllReduceInput, header: Tensor, timeout_s: float
     ) -> tuple[AllReduceResult, float] | None:
         """Returns the latest mean with newly averaged buffers, if it is equal on all ranks."""
-        group = self._group
+        group = self.group
         own_header = header.clone()
         latest = self._all_reduce.latest[sent.begin : sent.begin + sent.values.numel()]
         digest = torch.frombuffer(bytearray(_crc32(latest).to_bytes(4)), dtype=torch.uint8)

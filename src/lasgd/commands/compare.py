@@ -27,9 +27,9 @@ from lasgd.lab.compare.runner import ComparisonRunner
 from lasgd.lab.emulation.cluster.spec import ClusterSpec, parse_condition
 from lasgd.lab.recipe.settings import ConditionField, TrainSettings, option
 from lasgd.lab.recipe.stored_settings import read_settings
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
 from lasgd.records.folder.lock import new_run_path
 from lasgd.system.output import fail_safe_output, print_error, print_line
+from lasgd.system.signals import INTERRUPTED
 
 DEFAULT_ALGORITHMS = "lasgd,sync_sgd"
 DEFAULT_REFERENCE = "sync_sgd"

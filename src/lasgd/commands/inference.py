@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 from cyclopts import Parameter, validators
 
 from lasgd.errors import ConfigurationError, DataError, format_count
-from lasgd.records.folder.records import SETTINGS_FILE, read_run, read_versioned
+from lasgd.records.folder.run_info import SETTINGS_FILE, read_run, read_versioned
 from lasgd.system.output import print_error, print_line
 
 PREDICT_HELP = "Classify pictures with the model of a finished run."

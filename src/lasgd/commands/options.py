@@ -24,7 +24,7 @@ from lasgd.lab.recipe.settings import (
     resolve_preset,
 )
 from lasgd.lab.recipe.stored_settings import read_settings
-from lasgd.records.folder.records import SETTINGS_FILE, check_format
+from lasgd.records.folder.run_info import SETTINGS_FILE, check_format
 
 # The sections of `--help`
 

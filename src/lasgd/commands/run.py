@@ -30,9 +30,8 @@ from lasgd.network.messaging.interfaces import LOOPBACK
 from lasgd.network.messaging.protocol import MAX_SECONDS
 from lasgd.network.messaging.secret import Secret, private_folder
 from lasgd.network.messaging.store_server import StoreServer
-from lasgd.network.rendezvous.rank_state_file import QUIET
 from lasgd.system.interrupts import signal_handler
-from lasgd.system.output import fail_safe_output, print_error, print_line, report
+from lasgd.system.output import QUIET, fail_safe_output, print_error, print_line, report
 from lasgd.system.signals import STOP_SIGNALS
 from lasgd.system.terminal import portable_path, quote_command
 

@@ -29,7 +29,7 @@ from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.rank_main import record_error
 from lasgd.records.folder.lock import check_unused, new_run_path, prepare_run_folder
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     has_checkpoint,
     is_finished,
     reopen_finished,

@@ -11,16 +11,17 @@ from torch.optim import Optimizer
 
 from lasgd.averaging.optimizer.step_hooks import check_optimizers, optimizer_parameters
 from lasgd.averaging.tensors.flat_layout import check_not_lazy
-from lasgd.elastic.loop.plan import RunArguments
-from lasgd.elastic.state.config import MAX_TIMEOUT_S, MIN_TIMEOUT_S, check_integers, check_range
+from lasgd.elastic.loop.run_plan import AttachArguments
 from lasgd.errors import ConfigurationError, unknown_name_error
+from lasgd.system.timeouts import MAX_TIMEOUT_S, MIN_TIMEOUT_S
+from lasgd.system.user_input import check_integers, check_range
 
 WEIGHTINGS = ("samples", "shard")
 
 SHARDING_CLASSES = {"FullyShardedDataParallel", "FSDPModule", "DeepSpeedEngine"}
 
 
-def check_arguments(arguments: RunArguments, is_elastic: bool) -> None:
+def check_arguments(arguments: AttachArguments) -> None:
     """Validates the arguments without contacting other ranks. Raises ConfigurationError."""
     if (arguments.samples is None) == (arguments.seconds is None):
         raise ConfigurationError("give the budget as samples or as seconds: one of the two")
@@ -31,24 +32,9 @@ def check_arguments(arguments: RunArguments, is_elastic: bool) -> None:
         check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, seconds=arguments.seconds)
     check_range(MIN_TIMEOUT_S, MAX_TIMEOUT_S, timeout_s=arguments.timeout_s)
 
-    algorithm = arguments.algorithm
-    name = algorithm.name
-    if arguments.config.ddp and not algorithm.averages_gradients:
-        raise ConfigurationError(
-            f"ddp=True is for algorithms that average gradients, and {name} averages replicas"
-        )
-    if is_elastic and not algorithm.supports_elastic:
-        raise ConfigurationError(f"{name} does not support elastic runs; remove the lighthouse")
-
     weighting = arguments.weighting
     if weighting is not None and weighting not in WEIGHTINGS:
         raise unknown_name_error("weighting", weighting, WEIGHTINGS)
-    # Synchronous ranks take equally many steps, so their shards count equally without scaling.
-    if weighting == "shard" and not arguments.can_weight and not algorithm.is_synchronous:
-        raise ConfigurationError(
-            'weighting="shard" scales the learning rate of each rank, so it needs '
-            'algorithm="lasgd", adapt_steps=True and optimizers with a numeric learning rate'
-        )
 
 
 def combine_models(argument: Any) -> Any:

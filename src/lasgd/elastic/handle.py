@@ -9,9 +9,9 @@ from typing import Any, Protocol
 
 from torch import Tensor, nn
 
-from lasgd.averaging.interface.rank_counters import RankRequestFlags
+from lasgd.averaging.interface.status import RankRequestFlags
 from lasgd.elastic.data.batch_iterator import Batch
-from lasgd.elastic.loop.training_run import RankRuntime
+from lasgd.elastic.loop.training_run import TrainingRun
 from lasgd.elastic.monitoring.stats import TrainingStats
 
 
@@ -30,7 +30,7 @@ class Averaging:
     the `with` block.
     """
 
-    def __init__(self, runtime: RankRuntime, state: StateRegistry | None = None):
+    def __init__(self, runtime: TrainingRun, state: StateRegistry | None = None):
         self.runtime = runtime
         """The implementation, which lasgd's own tools use. It is not part of the stable API."""
         self._state = state
@@ -39,11 +39,8 @@ class Averaging:
 
     @property
     def model(self) -> nn.Module:
-        """The module to call: the attached model, or its DDP wrapper with `ddp=True`."""
-        ddp = self.runtime.workers.ddp
-        if ddp is not None:
-            return ddp.module
-        return self.runtime.role.model
+        """The module to call: the attached model, or with `ddp=True` a wrapper like DDP's."""
+        return self.runtime.model
 
     @property
     def rank(self) -> int:
@@ -158,7 +155,7 @@ class Averaging:
 
     def stats(self) -> TrainingStats:
         """Returns the current statistics of the run and of every rank, without communicating."""
-        return self.runtime.workers.stats()
+        return self.runtime.stats()
 
     def log(self, **numbers: Any) -> None:
         """Logs scalars or one-element tensors by name, without blocking or synchronizing the GPU.
@@ -167,7 +164,7 @@ class Averaging:
         is shared with all ranks. `top1` and `val_loss` are recorded individually, as evaluation
         results.
         """
-        self.runtime.metrics_logger.log(numbers)
+        self.runtime.log(numbers)
 
     def mean_weights(self) -> dict[str, Tensor]:
         """Returns a state dict with a copy of the latest mean of all replicas.

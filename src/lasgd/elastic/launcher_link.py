@@ -14,13 +14,14 @@ import signal
 import time
 from pathlib import Path
 
-from lasgd.elastic.loop.training_run import RankRuntime
-from lasgd.elastic.state.end_plan import EndReason
+from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.elastic.loop.training_run import TrainingRun
+from lasgd.elastic.monitoring.component import RunComponent
 from lasgd.errors import LasgdError
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED, announce_process, withdraw_process
 from lasgd.records.folder.model_file import save_model
-from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.system.interrupts import exit_on_sigint, signal_handler
+from lasgd.system.launcher_protocol import announce_process, withdraw_process
+from lasgd.system.signals import INTERRUPTED
 
 
 class FallbackSaver:
@@ -30,7 +31,7 @@ class FallbackSaver:
     rank is preempted. A run with a run folder needs no fallback, because the model is saved there.
     """
 
-    def __init__(self, runtime: RankRuntime, is_recorded: bool):
+    def __init__(self, runtime: TrainingRun, is_recorded: bool):
         self._is_recorded = is_recorded
         self._leadership = runtime.leadership
         self._run_state = runtime.run_state
@@ -80,13 +81,13 @@ STARTUP_STEPS = 3
 earlier would fail again, so the launcher does not restart it."""
 
 
-class LauncherLink(RuntimeComponent):
+class LauncherLink(RunComponent):
     """Writes the rank's state to a file that the launcher reads.
 
     On SIGTERM or Ctrl-C, the rank leaves the run and exits, unless the script has its own handler.
     """
 
-    def __init__(self, runtime: RankRuntime, state_file: Path, is_recorded: bool):
+    def __init__(self, runtime: TrainingRun, state_file: Path, is_recorded: bool):
         self._runtime = runtime
         self._state_file = state_file
         self._state = ""

@@ -12,9 +12,9 @@ from lasgd.elastic.checkpoint.file_format import Checkpoint, read_checkpoint, re
 from lasgd.elastic.checkpoint.saving import CheckpointSaver
 from lasgd.elastic.checkpoint.script_state import ScriptState
 from lasgd.elastic.checkpoint.transfer import wait_newest
-from lasgd.elastic.loop.plan import RunPlan
 from lasgd.elastic.loop.role import Role
-from lasgd.elastic.loop.training_run import RankRuntime
+from lasgd.elastic.loop.run_plan import RunPlan
+from lasgd.elastic.loop.training_run import TrainingRun
 from lasgd.elastic.membership.initial_sync import unique_state
 from lasgd.records.folder.versions import find_checkpoints
 from lasgd.records.trackers import Tracker, TrackerSink, check_trackers
@@ -64,14 +64,14 @@ class RunFiles:
     def wait_restored(self, plan: RunPlan) -> None:
         """Loads the newest checkpoint into the model and optimizers, before the runtime exists."""
 
-    def bind(self, runtime: RankRuntime) -> None:
+    def bind(self, runtime: TrainingRun) -> None:
         """Subscribes the outputs to the metrics of `runtime`."""
         for tracker in self._trackers:
             preceding_ranks = runtime.leadership.preceding_ranks
             sink = TrackerSink(tracker, preceding_ranks, self._folder, self._settings)
             runtime.metrics_logger.add_sink(sink)
 
-    def wait_resumed(self, runtime: RankRuntime) -> ScriptState | None:
+    def wait_resumed(self, runtime: TrainingRun) -> ScriptState | None:
         """Restores the run's progress, and starts to save checkpoints, if the run has any.
 
         Returns the objects that checkpoints hold, or None if the run saves no checkpoints.
@@ -101,7 +101,7 @@ class RecordedRunFiles(RunFiles):
         """Releases the run folder."""
         self._recorder.release()
 
-    def bind(self, runtime: RankRuntime) -> None:
+    def bind(self, runtime: TrainingRun) -> None:
         """Subscribes the recorder and the trackers to the metrics of `runtime`."""
         self._recorder.bind(runtime)
         runtime.add_component(self._recorder)
@@ -150,7 +150,7 @@ class CheckpointedRunFiles(RecordedRunFiles):
         if self._newest is not None:
             self._state.restore(self._newest, restores_model=True)
 
-    def wait_resumed(self, runtime: RankRuntime) -> ScriptState:
+    def wait_resumed(self, runtime: TrainingRun) -> ScriptState:
         """Restores the run's progress, starts saving checkpoints, and returns their objects."""
         recorder = self._recorder
         if runtime.has_joined:
@@ -177,7 +177,7 @@ class CheckpointedRunFiles(RecordedRunFiles):
         runtime.add_component(saver, before=recorder)
         return self._state
 
-    def _wait_restored_after_joining(self, runtime: RankRuntime) -> None:
+    def _wait_restored_after_joining(self, runtime: TrainingRun) -> None:
         """Restores the state that joining does not transfer, such as a scheduler, from disk."""
         own = read_newest(self._checkpoints)[0] if runtime.role.is_member else None
         samples = runtime.run_state.samples

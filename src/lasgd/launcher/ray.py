@@ -1,7 +1,7 @@
 """A Ray Train trainer whose workers form an elastic lasgd run. See docs/how-to/ray.md.
 
 It uses only Ray's public API, and therefore cannot remove the barrier from `ray.train.report`. It
-makes that call fail instead of hang (docs/design/0044-ray-train.md).
+makes that call fail instead of hang (docs/explanation/launcher.md#ray-train).
 """
 
 from __future__ import annotations

@@ -16,10 +16,7 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from lasgd.averaging.interface.rank_counters import RankCounters
-from lasgd.elastic.monitoring.stats import TrainingStats
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.system.devices import HostCopy
 
 LOG_INTERVAL_S = 1.0
@@ -41,7 +38,8 @@ individually instead of only being averaged."""
 class LogEntry:
     """The run statistics and logged metrics of one logging interval."""
 
-    stats: TrainingStats
+    stats: Any
+    """A dataclass with the attribute `samples` and the method `flat`."""
     logged: Mapping[str, float]
     """The mean of each metric that was logged since the previous entry."""
     evaluations: Sequence[Mapping[str, Any]] = ()
@@ -66,25 +64,20 @@ class MetricsSink(Protocol):
         ...
 
 
-class MetricsLogger(RuntimeComponent):
+class MetricsLogger:
     """Writes the means of one rank's logged metrics to the sinks, once per second."""
 
     def __init__(
         self,
-        counters: RankCounters,
-        stats: Callable[[], TrainingStats],
-        samples: Callable[[], int],
+        stats: Callable[[], Any],
         warn: Callable[[str], None],
+        on_loss: Callable[[float], None] = lambda loss: None,
     ):
-        """Creates a logger without sinks.
-
-        `samples` returns the number of samples processed by all ranks together.
-        """
+        """Creates a logger without sinks. `on_loss` receives each mean of the metric `loss`."""
         self.warn = warn
         """The function that receives warnings, such as the first failure of each sink."""
-        self._counters = counters
         self._stats = stats
-        self._samples = samples
+        self._on_loss = on_loss
         self._sinks: list[MetricsSink] = []
         self._failed: set[int] = set()  # the ids of the objects whose failure has been reported
 
@@ -104,13 +97,13 @@ class MetricsLogger(RuntimeComponent):
 
     # Training thread
 
-    def log(self, metrics: dict[str, Any]) -> None:
-        """Queues scalar `metrics` without a GPU sync.
+    def log(self, metrics: dict[str, Any], samples: int, elapsed_s: float) -> None:
+        """Queues the scalar `metrics` of this point of the run, without a GPU sync.
 
         Blocks only after `close`.
         """
         values = {name: _start_reading(name, value) for name, value in metrics.items()}
-        self._logged.append((self._samples(), self._counters.elapsed_s, values))
+        self._logged.append((samples, elapsed_s, values))
         self._start_thread()
         if self._closing.is_set():
             # Scripts log their final evaluation after the run. This thread writes it, once the
@@ -169,8 +162,8 @@ class MetricsLogger(RuntimeComponent):
                 evaluations.append({"wall_s": elapsed_s, "samples": samples, **scores})
         logged = {name: sum(values) / len(values) for name, values in series.items()}
 
-        # The next status header carries the loss to the other ranks, even if there is no sink.
-        self._counters.record_loss(logged.get("loss", self._counters.loss))
+        if "loss" in logged:
+            self._on_loss(logged["loss"])
         if self._sinks:
             entry = LogEntry(self._stats(), logged, evaluations)
             for sink in self._sinks:

@@ -20,8 +20,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lasgd.averaging.compression.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
-from lasgd.averaging.interface.rank_counters import RankCounters
-from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
 from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
 from lasgd.ddp.wrappers.registration import current_coordinator
@@ -197,10 +197,10 @@ class Checks:
             while time.perf_counter() < end_s:
                 torch.ones(PARAMETERS).sum()
 
-        # The engine exists after the backward pass, and begins its rounds after this hook.
-        training.optimizer.register_step_pre_hook(lambda *_: _engine().on_round(compute))
+        # The averager exists after the backward pass, and begins its rounds after this hook.
+        training.optimizer.register_step_pre_hook(lambda *_: observe_rounds(compute))
         training.step()
-        if _engine().context.is_member:
+        if _averager().is_member:
             has_begun.wait()  # the supervisor detects a hang
         return training
 
@@ -215,25 +215,25 @@ class Checks:
         """Checks that the loss falls, and that all machines have the same mean in every round."""
         first_loss = training.evaluate()
         training.step()
-        context = _engine().context
-        replica = context.replica
+        averager = _averager()
+        replica = averager.replica
         means: dict[int, int] = {}
         reasons = set()
 
         def record_round() -> None:
-            means[context.run_state.round] = _checksum(replica.latest_mean.values)
+            means[averager.run_state.round] = _checksum(replica.latest_mean.values)
             if not replica.is_healthy:
                 reasons.add(replica.recovery.reason.description)
 
-        _engine().on_round(record_round)
+        observe_rounds(record_round)
         steps = 0
-        while steps < MIN_STEPS or any(_gathered(context.is_member and len(means) < MIN_ROUNDS)):
+        while steps < MIN_STEPS or any(_gathered(averager.is_member and len(means) < MIN_ROUNDS)):
             earlier_rounds = len(means)
             for _ in range(BLOCK_STEPS):
                 training.step()
                 time.sleep(PAUSE_S)
             steps += BLOCK_STEPS
-            _engine()  # which raises after a fallback
+            _averager()  # which raises after a fallback
             if (
                 steps <= MIN_STEPS or len(means) > earlier_rounds
             ):  # without rounds, this loop counts as a hang
@@ -248,7 +248,7 @@ class Checks:
         loss = training.evaluate()
         has_learned = loss < MAX_LOSS_RATIO * first_loss  # false for NaN
         _expect(has_learned, f"the loss has gone from {first_loss:.3g} to {loss:.3g}")
-        is_misplaced = context.is_member and is_on_host not in (None, replica.fences.is_on_host)
+        is_misplaced = averager.is_member and is_on_host not in (None, replica.fences.is_on_host)
         _expect(not is_misplaced, "the averages are in the other place")
 
 
@@ -257,10 +257,23 @@ def _expect(condition: Any, problem: str) -> None:
         raise CheckError(problem)
 
 
-def _engine() -> Any:
-    engine = current_coordinator().monitor.engine
-    _expect(engine, "the training is not being averaged")
-    return engine
+def _averager() -> Any:
+    background = current_coordinator().background
+    _expect(background, "the training is not being averaged")
+    return background and background.averager
+
+
+def observe_rounds(observe: Callable[[], None]) -> None:
+    """Makes the communicator call `observe` whenever a mean has arrived, before its correction."""
+    rounds = _averager().communicator.rounds
+    wait_mean = rounds.wait_mean
+
+    def wait_and_observe(request: AllReduceMean) -> Any:
+        mean = wait_mean(request)
+        observe()
+        return mean
+
+    rounds.wait_mean = wait_and_observe
 
 
 def _gathered(value: Any, schema: Any = None) -> list[Any]:

@@ -105,7 +105,7 @@ def wait_forecast(
         ddp=ddp,
         is_ddp_estimated=timed_steps <= 0,
         lasgd=Measurement(own_s, *_read_memory(device), training.evaluate()),
-        is_averaging=coordinator.monitor.engine is not None,
+        is_averaging=coordinator.background is not None,
         notes=coordinator.monitor.notes,
     )
 

@@ -1,13 +1,21 @@
-"""Everything that differs between Linux, macOS and Windows.
+"""What lasgd needs from its surroundings. No other package asks which system it runs on.
 
-No other module asks which system it runs on. These modules import nothing else of lasgd, and they
-do not import torch. docs/design/0055-operating-systems.md explains the design.
+    host                which system this is, and the machine's cores and memory
+    signals             sending, receiving and blocking signals, also on Windows
+    interrupts          how a process reacts to Ctrl-C and SIGTERM
+    process_trees       child processes that end together with their descendants and their parent
+    programs            runs a script or a module in this process
+    launcher_protocol   the files through which a rank and its launcher inform each other
+    files               atomic writes, locks, the cache folder, and private files
+    tcp                 reserving ports, blocking new connections, and limiting the sending rate
+    timeouts            how long to wait for other ranks and threads
+    output              prints untrusted text, as does `escaping_console`
+    terminal            the encoding of output, and the quoting of commands
+    user_input          environment variables and pasted text, as people make them
+    extras              the optional dependencies
+    devices             CPUs and the kinds of GPUs
+    torch_distributed   what this build of PyTorch offers of `torch.distributed`
+    win32               the calls of the Windows API that the other modules need
 
-    host            which system this is, and the machine's cores and memory
-    signals         sending, receiving and blocking signals, also on Windows
-    process_trees   child processes that end together with their descendants and their parent
-    files           renames, locks, the cache folder, and files that only the user can read
-    tcp             reserving ports, blocking new connections, and limiting the sending rate
-    terminal        the encoding of output, and the quoting of commands
-    win32           the calls of the Windows API that the other modules need
+Only `devices` and `torch_distributed` import torch.
 """

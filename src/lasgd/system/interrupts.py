@@ -15,8 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any
 
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
-from lasgd.system.signals import STOP_SIGNALS
+from lasgd.system.signals import INTERRUPTED, STOP_SIGNALS
 
 
 @contextmanager

@@ -6,6 +6,7 @@ The output fails, for example, in `lasgd train | head`.
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sys
 from collections.abc import Iterator
@@ -117,3 +118,12 @@ def format_duration(seconds: float) -> str:
     if seconds >= 100:
         return f"{seconds / 60:.1f} min"
     return f"{1000 * seconds:.1f} ms" if seconds < 1 else f"{seconds:.1f} s"
+
+
+QUIET = "LASGD_QUIET"
+"""The environment variable that `lasgd run` sets without --verbose."""
+
+
+def detail_level() -> int:
+    """Returns the logging level of technical details, which `lasgd run` hides by default."""
+    return logging.INFO if os.environ.get(QUIET) else logging.WARNING

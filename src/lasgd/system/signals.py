@@ -174,3 +174,7 @@ def dump_stacks_on_sigterm() -> None:
     """
     if sys.platform != "win32":
         faulthandler.register(signal.SIGTERM, chain=True)
+
+
+INTERRUPTED = 130
+"""Exit code after a graceful stop on Ctrl-C, following the shell convention of 128 + SIGINT."""

@@ -33,3 +33,8 @@ class NoProgressTimeout:
             self._progress = progress
             self._since_s = now_s
         return now_s - self._since_s > self._limit_s
+
+
+MIN_TIMEOUT_S = 1e-3
+MAX_TIMEOUT_S = 30 * 24 * 3600.0
+"""The longest accepted duration, thirty days. Much larger timeouts overflow in system calls."""

@@ -6,6 +6,8 @@ import os
 import string
 from collections.abc import Mapping
 
+from lasgd.errors import ConfigurationError
+
 _INVISIBLE = string.whitespace + "\N{NO-BREAK SPACE}\N{ZERO WIDTH SPACE}\N{BYTE ORDER MARK}"
 _QUOTES = "\"'`\u2018\u2019\u201c\u201d"  # also the typographic ones of mail and chat programs
 
@@ -47,3 +49,23 @@ def read_text(path: str | os.PathLike[str], max_characters: int) -> str:
     if "\0" in text:  # UTF-16 without a byte order mark is valid UTF-8, but not the same text
         raise UnicodeError(NOT_UTF8)
     return text
+
+
+def check_integers(minimum: int, **values: int) -> None:
+    """Raises ConfigurationError unless each of `values` is an integer of at least `minimum`."""
+    for name, value in values.items():
+        is_integer = isinstance(value, int) and not isinstance(value, bool)
+        if not is_integer or value < minimum:
+            raise ConfigurationError(
+                f"{name} should be an integer of at least {minimum}, got {value!r}"
+            )
+
+
+def check_range(minimum: float, maximum: float, **values: float) -> None:
+    """Raises ConfigurationError unless each of `values` is a number from `minimum` to `maximum`."""
+    for name, value in values.items():
+        is_number = isinstance(value, int | float) and not isinstance(value, bool)
+        if not is_number or not minimum <= value <= maximum:  # this form also rejects NaN
+            raise ConfigurationError(
+                f"{name} should be a number from {minimum:g} to {maximum:,.0f}, got {value!r}"
+            )

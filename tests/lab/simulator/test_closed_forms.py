@@ -37,7 +37,7 @@ import pytest
 import torch
 from test_cluster import Descent, Run, points
 
-from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
 from scripted_driver import Point
 

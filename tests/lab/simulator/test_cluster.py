@@ -12,11 +12,11 @@ import torch
 from idle_ranks import Idle, idle_replica
 from lasgd.algorithms import registry
 from lasgd.algorithms.registry import Algorithm
-from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.averaging.interface.requests import AllReduceMean
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
-from lasgd.elastic.state.end_plan import EndReason
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import InternalError
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster

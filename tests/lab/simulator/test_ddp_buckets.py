@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from idle_ranks import Idle, idle_replica, simulate
 from lasgd.algorithms import registry
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.costs import NO_OVERLAP, DDPOverlapModel

@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from idle_ranks import Idle, idle_replica
+from lasgd.algorithms.baselines import subroutines
 from lasgd.algorithms.registry import Algorithm
 from lasgd.averaging.interface.requests import (
     ComputeGradient,
@@ -25,8 +26,7 @@ from lasgd.averaging.interface.requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
-from lasgd.core import subroutines
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import InternalError
 from lasgd.lab.emulation.cluster.network_model import MESSAGE_HEADER_BYTES, NetworkModel
 from lasgd.lab.simulator.driver import CommunicationModel, SimulatedCluster

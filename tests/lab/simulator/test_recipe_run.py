@@ -19,7 +19,7 @@ from lasgd.lab.recipe.settings import SimulationSettings
 from lasgd.lab.recipe.training import make_model, make_optimizer
 from lasgd.lab.simulator import recipe_run
 from lasgd.lab.simulator.recipe_run import ShardBatches, run_simulation
-from lasgd.records.folder.records import read_lines, read_run
+from lasgd.records.folder.run_info import read_lines, read_run
 from training_batches import training_batches
 
 pytestmark = pytest.mark.slow

@@ -126,7 +126,7 @@ def test_a_straggler_slows_the_ranks_that_wait_for_it_only():
 @pytest.mark.parametrize("algorithm", registry.names())
 def test_whole_vectors_are_averaged_by_algorithms_that_take_no_fragments(algorithm):
     outcome = simulate(plan(algorithm, fragments=5))
-    assert fragments_of(outcome) == (5 if registry.find(algorithm).supports_fragments else 1)
+    assert fragments_of(outcome) == (5 if registry.find(algorithm).adapts_steps else 1)
 
 
 @pytest.mark.slow

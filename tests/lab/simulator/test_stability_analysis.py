@@ -9,7 +9,7 @@ import pytest
 import torch
 from test_cluster import Run, points
 
-from lasgd.algorithms.registry import DEFAULT_FRAGMENTS
+from lasgd.averaging.round_options import DEFAULT_FRAGMENTS
 from stability_analysis import (
     MAX_STABLE_GROWTH,
     MeanStabilityModel,

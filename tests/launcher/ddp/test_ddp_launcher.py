@@ -72,7 +72,7 @@ def test_all_ranks_restart_and_all_machines_end_with_the_code_of_the_failed_rank
 def test_ctrl_c_while_the_ranks_end_for_a_restart_stops_the_run(run):
     code = "signal.signal(signal.SIGTERM, lambda *_: print('ENDING'))\n"
     # The launcher passes signals on only to a process that has announced itself.
-    code += "from lasgd.network.rendezvous.rank_state_file import announce_process; announce_process()\n"
+    code += "from lasgd.system.launcher_protocol import announce_process; announce_process()\n"
     code += "if os.getenv('RANK') == '0': open('ready', 'w'); time.sleep(600)\n"
     code += "while not os.path.exists('ready'): time.sleep(0.05)\nsys.exit(7)"
     machine = run("--ranks=2 --max-restarts=1", code)

@@ -16,8 +16,7 @@ from lasgd.launcher.elastic.rank_outcomes import (
 )
 from lasgd.launcher.processes.rank_main import RankErrorReport
 from lasgd.launcher.processes.supervisor import RankExit
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
-from lasgd.system.signals import SIGKILL
+from lasgd.system.signals import INTERRUPTED, SIGKILL
 
 
 def exited(code: int, rank: int = 0) -> RankExit:

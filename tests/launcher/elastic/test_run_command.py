@@ -201,7 +201,7 @@ def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_pat
     code = f"import sys, torch; sys.modules.update(dict.fromkeys({missing}))\n"
     code += "from lasgd.launcher.processes import gpus\n"
     code += "gpus._is_built_without_gpus = lambda: False\n"
-    code += "from lasgd.common import devices; devices.accelerator_type = lambda: 'cuda'\n"
+    code += "from lasgd.system import devices; devices.accelerator_type = lambda: 'cuda'\n"
     code += "torch.cuda.device_count = lambda: 2\n"
     code += "from lasgd.__main__ import main; sys.exit(main())"
     command = run(

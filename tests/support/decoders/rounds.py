@@ -19,17 +19,17 @@ from lasgd.averaging.compression.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, f
 from lasgd.averaging.interface.requests import AllReduceResult
 from lasgd.averaging.interface.status import (
     HEADER_COLUMNS,
-    SAMPLER_COLUMN,
+    OWNER_COLUMN,
     RankStatusField,
     check_header,
 )
 from lasgd.elastic.membership.manager import MemberReport, decode_reports, decode_run_state
 from lasgd.elastic.monitoring.stats import _rank_stats
-from lasgd.elastic.state import schedule as sample_schedule
-from lasgd.elastic.state.members import MemberSyncState, plan_transition
-from lasgd.elastic.state.schedule import SamplerReport, SampleSchedule
-from lasgd.elastic.state.shared_state import SharedRunState
-from lasgd.elastic.state.weighting import ShardWeighting
+from lasgd.elastic.progress import schedule as sample_schedule
+from lasgd.elastic.progress.members import MemberSyncState, plan_transition
+from lasgd.elastic.progress.schedule import SamplerReport, SampleSchedule
+from lasgd.elastic.progress.shared_state import SharedRunState
+from lasgd.elastic.progress.weighting import ShardWeighting
 from lasgd.errors import PeerError
 from lasgd.network.messaging.message_stream import Message
 from lasgd.network.messaging.messenger import LinkStatus
@@ -65,7 +65,7 @@ def honest_row(number: int, has_schedule: bool) -> list[float]:
     row[RankStatusField.ELAPSED_S] = number / 8
     if has_schedule:
         report = SamplerReport(trained=4, reserved=12, batch_size=4, step_s=0.1)
-        row[SAMPLER_COLUMN:] = *DATASET, *report
+        row[OWNER_COLUMN:] = *DATASET, *report
     return row
 
 
@@ -92,7 +92,7 @@ def status_header() -> Process:
             "a row",
             "the transport checks its size",
         )
-        has_schedule = bool(rows[0][SAMPLER_COLUMN])
+        has_schedule = bool(rows[0][OWNER_COLUMN])
         run_state = new_run_state(has_schedule)
         for number, row in enumerate(rows, start=1):
             table = np.array([honest_row(number, has_schedule), row], dtype=np.float64)

@@ -11,10 +11,10 @@ from collections.abc import Callable, Sequence
 from unittest import mock
 
 from lasgd.averaging.model.replica import Replica
-from lasgd.elastic.loop.training_run import RankRuntime
+from lasgd.elastic.loop.training_run import TrainingRun
 from lasgd.elastic.membership.manager import Departure
-from lasgd.elastic.state import members
-from lasgd.elastic.state.members import MemberSyncState, RunMembership
+from lasgd.elastic.progress import members
+from lasgd.elastic.progress.members import MemberSyncState, RunMembership
 
 Patch = contextlib.AbstractContextManager
 
@@ -53,10 +53,10 @@ def joins_before_merge() -> Patch:
     """A joining rank stops waiting once all fragments have arrived, even if their merge has been
     deferred.
     """
-    wait_joined, merge, is_healthy = RankRuntime.wait_joined, Replica.merge, Replica.is_healthy.fget
+    wait_joined, merge, is_healthy = TrainingRun.wait_joined, Replica.merge, Replica.is_healthy.fget
     waiting: set[Replica] = set()
 
-    def wait_arrived(runtime: RankRuntime, timeout_s: float) -> None:
+    def wait_arrived(runtime: TrainingRun, timeout_s: float) -> None:
         waiting.add(runtime.replica)
         try:
             wait_joined(runtime, timeout_s)
@@ -72,7 +72,7 @@ def joins_before_merge() -> Patch:
         return not replica.is_recovering if replica in waiting else is_healthy(replica)
 
     patches = contextlib.ExitStack()
-    patches.enter_context(mock.patch.object(RankRuntime, "wait_joined", wait_arrived))
+    patches.enter_context(mock.patch.object(TrainingRun, "wait_joined", wait_arrived))
     patches.enter_context(
         mock.patch.multiple(Replica, is_healthy=property(seems_healthy), merge=merge_unless_waiting)
     )

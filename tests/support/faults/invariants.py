@@ -32,7 +32,7 @@ from typing import Any, NamedTuple
 
 from faults.schedule import Schedule
 from faults.workload import MAX_PROCESSES
-from lasgd.averaging.state.round_plan import MAX_DEPARTURE_S
+from lasgd.averaging.agreement.round_plan import MAX_DEPARTURE_S
 
 MIN_SHARE = {False: 0.9, True: 0.1}
 """A step enters the mean of n ranks with at least this share of 1 / n, without and with momentum.

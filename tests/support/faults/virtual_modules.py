@@ -27,20 +27,20 @@ from faults.scheduler import MIN_WAIT_S, Scheduler, Task, WaitQueue
 
 PACKAGES = (
     "algorithms",
-    "api",
-    "core",
-    "communication.network",
-    "communication.rendezvous",
-    "runtime",
-    "storage",
+    "averaging",
+    "elastic",
+    "network.messaging",
+    "network.rendezvous",
+    "records",
 )
 OTHER_MODULES = (
-    "common.user_input",
-    "config",
-    "communication.transport.peers",
-    "communication.transport.selection",
-    "communication.transport.zeromq",
+    "api",
+    "network.transport.peers",
+    "network.transport.selection",
+    "network.transport.zeromq",
     "system.files",
+    "system.timeouts",
+    "system.user_input",
 )
 CLOCK_TICK_S = 1e-6
 """Reading the clock takes this long, so that no measured duration is zero."""

@@ -188,7 +188,7 @@ def _observe(averaging: lasgd.Averaging, model: StepSetModel, record: Record) ->
             record("round", generation=generation, members=members, wire=wire, has_ended=has_ended)
             if hasattr(model, "matrix") and not has_ended:
                 _record_mean(averaging, record)
-            if averaging.runtime.run_state.end_plan.uses_latest_mean:
+            if averaging.runtime.run_state.uses_latest_mean:
                 record("latest_mean_end")
 
     record(

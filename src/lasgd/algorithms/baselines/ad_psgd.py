@@ -28,6 +28,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 from lasgd.algorithms.baselines import osgp, topology
+from lasgd.algorithms.baselines.subroutines import WeightedMean
+from lasgd.averaging.agreement.run_state import RunState
 from lasgd.averaging.interface.requests import (
     MessageChannel,
     Receive,
@@ -37,8 +39,6 @@ from lasgd.averaging.interface.requests import (
     WaitNextGossip,
 )
 from lasgd.averaging.model.replica import Replica
-from lasgd.core.subroutines import WeightedMean
-from lasgd.elastic.state.shared_state import SharedRunState
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ compute = osgp.compute
 """Takes local steps without blocking, and applies the pending corrections after each step."""
 
 
-def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs pairwise averaging in the background: even ranks initiate it, and odd ranks respond."""
     rank = replica.counters.rank
     partners = topology.partners(settings.topology, rank, run_state.world_size)
@@ -74,7 +74,7 @@ def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSet
         yield from _initiate(replica, run_state, partners)
 
 
-def _initiate(replica: Replica, run_state: SharedRunState, partners: tuple[int, ...]) -> Requests:
+def _initiate(replica: Replica, run_state: RunState, partners: tuple[int, ...]) -> Requests:
     """Runs an active rank: averages with random `partners` until the run ends."""
     rng = random.Random(replica.counters.rank)
     while True:

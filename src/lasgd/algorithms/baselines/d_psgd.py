@@ -19,6 +19,8 @@ from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 
 from lasgd.algorithms.baselines import topology
+from lasgd.algorithms.baselines.subroutines import WeightedMean
+from lasgd.averaging.agreement.run_state import RunState
 from lasgd.averaging.interface.requests import (
     AllReduceInput,
     Answer,
@@ -31,9 +33,8 @@ from lasgd.averaging.interface.requests import (
     StepOptimizer,
     StopResponse,
 )
+from lasgd.averaging.lasgd import final_average
 from lasgd.averaging.model.replica import Replica
-from lasgd.core.subroutines import WeightedMean, final_average
-from lasgd.elastic.state.shared_state import SharedRunState
 
 
 @dataclass(frozen=True)
@@ -46,15 +47,13 @@ class AlgorithmSettings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Trains until the run ends, then computes the final average."""
     yield from _mixing_steps(replica, run_state, settings)
     yield from final_average(replica, run_state)
 
 
-def _mixing_steps(
-    replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings
-) -> Requests:
+def _mixing_steps(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps and neighbour averaging until the run ends.
 
     The exchange that is in progress at the end is dropped.

@@ -20,6 +20,7 @@ from __future__ import annotations
 from itertools import count
 
 from lasgd.algorithms.baselines.sgp import AlgorithmSettings, push_sum
+from lasgd.averaging.agreement.run_state import RunState
 from lasgd.averaging.interface.requests import (
     ComputeGradient,
     MessageChannel,
@@ -29,12 +30,11 @@ from lasgd.averaging.interface.requests import (
     WaitGossipEnd,
     WaitNextGossip,
 )
+from lasgd.averaging.lasgd import final_average
 from lasgd.averaging.model.replica import Replica
-from lasgd.core.subroutines import final_average
-from lasgd.elastic.state.shared_state import SharedRunState
 
 
-def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Takes local steps without blocking, and applies the pending corrections after each step."""
     replica.hand_over_all()
     while run_state.end is None:
@@ -47,7 +47,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs push-sum gossip rounds in the background.
 
     The round in progress at the end of the run is dropped.

@@ -24,6 +24,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from lasgd.algorithms.baselines.subroutines import local_steps
+from lasgd.averaging.agreement.run_state import RunState
 from lasgd.averaging.interface.requests import (
     AllReduceResult,
     ComputeGradient,
@@ -35,9 +37,8 @@ from lasgd.averaging.interface.requests import (
     StopResponse,
     WaitGossipEnd,
 )
+from lasgd.averaging.lasgd import final_average
 from lasgd.averaging.model.replica import Replica
-from lasgd.core.subroutines import final_average, local_steps
-from lasgd.elastic.state.shared_state import SharedRunState
 
 SERVER = 0
 """The rank that runs the parameter server in a background thread."""
@@ -50,7 +51,7 @@ class AlgorithmSettings:
     staleness_aware: bool = False  # divides an update by its staleness
 
 
-def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs a worker: takes local steps, pushes its update and waits for the server's model."""
     (fragment,) = replica.fragments
     # Weights may be loaded until the first gradient, so the model is read only after it.
@@ -85,7 +86,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
     yield from final_average(replica, run_state)
 
 
-def exchange(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def exchange(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Runs the server on rank 0: applies each pushed update, and replies with the new model."""
     if replica.counters.rank != SERVER:
         return

@@ -22,6 +22,8 @@ from dataclasses import dataclass
 from itertools import count
 
 from lasgd.algorithms.baselines import topology
+from lasgd.algorithms.baselines.subroutines import WeightedMean, local_steps
+from lasgd.averaging.agreement.run_state import RunState
 from lasgd.averaging.interface.requests import (
     AllReduceInput,
     Answer,
@@ -32,9 +34,8 @@ from lasgd.averaging.interface.requests import (
     Send,
     StopResponse,
 )
+from lasgd.averaging.lasgd import final_average
 from lasgd.averaging.model.replica import Replica
-from lasgd.core.subroutines import WeightedMean, final_average, local_steps
-from lasgd.elastic.state.shared_state import SharedRunState
 
 
 @dataclass(frozen=True)
@@ -47,7 +48,7 @@ class AlgorithmSettings:
         topology.check(self.topology)
 
 
-def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSettings) -> Requests:
+def compute(replica: Replica, run_state: RunState, settings: AlgorithmSettings) -> Requests:
     """Alternates local steps with a blocking round of push-sum gossip."""
     (fragment,) = replica.fragments
     w = 1.0
@@ -76,7 +77,7 @@ def compute(replica: Replica, run_state: SharedRunState, settings: AlgorithmSett
 
 def push_sum(
     replica: Replica,
-    run_state: SharedRunState,
+    run_state: RunState,
     graph: str,
     round: int,
     channel: MessageChannel,

@@ -1,1 +1,6 @@
-"""TODO."""
+"""Makes the rounds fit the link.
+
+controller              chooses the wire format from the measured rounds
+codecs                  the wire formats
+compressed_all_reduce   the arithmetic of a compressed round, with error feedback
+"""

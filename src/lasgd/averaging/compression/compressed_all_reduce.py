@@ -47,12 +47,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.averaging.compression.codec_implementations import (
+from lasgd.averaging.compression.codecs import (
+    Codec,
     SparseCodec,
     ceil_div,
     tile_size,
 )
-from lasgd.averaging.compression.codecs import Codec
 from lasgd.averaging.interface.requests import AllReduceInput, Momenta
 from lasgd.averaging.tensors.stream_fences import StreamFences
 from lasgd.errors import PeerError

@@ -1,1 +1,1 @@
-"""The requests that algorithms yield, the compressed all-reduce, and the choice of wire format."""
+"""What passes between an algorithm and its driver (`requests`), and between ranks (`status`)."""

@@ -1,10 +1,9 @@
 """One rank's replica of the model, which the training thread and the communicator thread share.
 
-Start with replica.py. The other modules are parts of the replica:
+Start with replica.py, which takes the snapshots and merges the means. These are its parts:
 
     fragments         fragment_state, fragment_store, fragment_cycle
-    external writes   fingerprints, write_detector, external_writes
-    faults            recovery
+    external writes   write_detector, write_monitor, external_writes
+    divergence        recovery
     end of the run    final_average
-    callbacks         hooks
 """

@@ -15,7 +15,7 @@ momentum and the gain of sparse rounds would amplify the difference.
 The first rule also applies to a write that is too late for the rounds. The final average leaves it
 out, and the leader then broadcasts the written tensors (elastic/loop/ending.py).
 
-Unfreezing parameters counts as a write. See docs/design/0037-external-writes.md.
+Unfreezing parameters counts as a write. See docs/explanation/external-writes.md.
 """
 
 from __future__ import annotations
@@ -26,13 +26,12 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags
+from lasgd.averaging.agreement.round_plan import WritePlan
+from lasgd.averaging.interface.status import Health, RankCounters, RankRequestFlags
 from lasgd.averaging.model.fragment_state import ResidualState
 from lasgd.averaging.model.fragment_store import FragmentStore
-from lasgd.averaging.model.health import Health
 from lasgd.averaging.model.recovery import Recovery
 from lasgd.averaging.model.write_detector import WriteDetector
-from lasgd.averaging.state.write_plan import WritePlan
 from lasgd.averaging.tensors.flat_layout import Section, TensorSlot
 
 REPEAT_STEPS = 10

@@ -1,6 +1,6 @@
 """A replica's part in the final average, which overwrites its model x with the mean m.
 
-core/subroutines.py and elastic/loop/ending.py call the methods in this order:
+lasgd.py and elastic/loop/ending.py call the methods in this order:
 
     release          training thread, after its last step: r <- x + r
     release_copies   communicator, in case the training thread has not released x in time
@@ -17,11 +17,10 @@ from __future__ import annotations
 import torch
 
 from lasgd.averaging.interface.requests import AllReduceInput, AllReduceResult, FailedResponse
+from lasgd.averaging.interface.status import Health
 from lasgd.averaging.model.external_writes import ExternalWrites
 from lasgd.averaging.model.fragment_state import ResidualState
 from lasgd.averaging.model.fragment_store import FragmentStore
-from lasgd.averaging.model.health import Health
-from lasgd.averaging.model.hooks import ReplicaHooks
 from lasgd.averaging.model.recovery import Recovery
 from lasgd.averaging.tensors.flat_layout import ModelFragment
 
@@ -29,14 +28,11 @@ from lasgd.averaging.tensors.flat_layout import ModelFragment
 class FinalAverage:
     """Collects a mean in the residual, and then replaces the whole model with it at once."""
 
-    def __init__(
-        self, store: FragmentStore, recovery: Recovery, writes: ExternalWrites, hooks: ReplicaHooks
-    ):
+    def __init__(self, store: FragmentStore, recovery: Recovery, writes: ExternalWrites):
         self._store = store
         self._fences = store.fences
         self._recovery = recovery
         self._writes = writes
-        self._hooks = hooks
 
     def freeze(self) -> None:
         """Stops applying corrections to the model, because the final average will overwrite it."""
@@ -116,4 +112,4 @@ class FinalAverage:
             was_unhealthy = self._recovery.reason not in (Health.HEALTHY, Health.WRITTEN)
             self._recovery.finish()
         if was_unhealthy:
-            self._hooks.on_recovery()
+            self._recovery.on_reset()

@@ -13,10 +13,9 @@ from collections.abc import Iterable
 
 import torch
 
-from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.status import Health, RankCounters
 from lasgd.averaging.model.external_writes import ExternalWrites
 from lasgd.averaging.model.fragment_store import FragmentStore
-from lasgd.averaging.model.health import Health
 from lasgd.averaging.model.recovery import Recovery
 from lasgd.averaging.tensors.flat_layout import ModelFragment
 from lasgd.averaging.tensors.model_reader import ModelReader

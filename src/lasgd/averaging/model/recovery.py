@@ -2,21 +2,122 @@
 
     healthy ──start──> recovering ──all fragments have a mean──> recovered ──merge──> healthy
 
+A diverging rank eventually holds NaN or Inf, but a few rounds with its large, finite values in the
+mean already damage all ranks. Its drift, the distance of the weights that it sends from the
+previous mean, reveals the problem in time. Drift is compared with earlier values of the same rank,
+because ranks may differ in speed, batch size and data.
+
 A recovering rank sends zeros of weight 0, and stores each mean in its residual. Nothing is applied
 until all fragments have a mean, so the model never mixes good weights with bad ones. A rank that
-joins or returns catches up in the same way. health.py has the reasons and the divergence test.
+joins or returns catches up in the same way.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
+from collections.abc import Callable
 from functools import partial
 
+import numpy as np
+
 from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.interface.status import Health, RankCounters
 from lasgd.averaging.model.fragment_state import FragmentState, ResidualState
 from lasgd.averaging.model.fragment_store import FragmentStore
-from lasgd.averaging.model.health import DivergenceDetector, Health
-from lasgd.averaging.model.hooks import ReplicaHooks
+
+MAX_DRIFT_GROWTH = 4.0
+"""A rank has diverged when its drift per local step exceeds its recent maximum by this factor.
+Changes of the learning rate or of the network cause smaller increases."""
+
+MAX_RELATIVE_DRIFT = 0.5
+"""Sudden drift is tolerated up to this fraction of the weights' norm, unless it also far exceeds
+all earlier drift."""
+
+WARM_UP_STEPS = 20
+"""In this many first steps, a rank is reset only for NaN or Inf, because its learning rate may be
+rising from zero."""
+
+DECAY = 0.9
+"""The decay per cycle of a fragment's maximum drift and of the step count by which drift is
+normalized."""
+
+
+class DivergenceDetector:
+    """Detects divergence from a sudden growth of a rank's drift, its distance from the mean.
+
+    Not thread-safe.
+
+    Drift is divided by the local steps since the fragment's previous round. Some drift is outer
+    momentum from earlier steps: after an outage of a thousand steps, the mean keeps moving fast for
+    a while. The divisor is therefore at least `DECAY` times the previous divisor, and the maximum
+    does not decay in a round in which that bound applies. A rank that took no local step is never
+    flagged, because only outer momentum has moved it.
+
+    A fragment that has barely moved yet, for example behind zero-initialized weights, may drift as
+    far as a typical fragment. A rarely used expert or head causes sudden drift as well, but of a
+    size that the run has had before.
+    """
+
+    def __init__(self) -> None:
+        self._history: dict[int, tuple[int, float, float]] = {}
+        """Per fragment: the local step count and the divisor at its last round, and its maximum
+        drift per step."""
+        self._peak = 0.0
+        """The largest drift per step that the whole model has had."""
+
+    def has_diverged(
+        self, fragment: int, drift: float, local_steps: int, norm: Callable[[], float] = float
+    ) -> bool:
+        """Records a fragment's distance from the previous mean, and checks it for divergence.
+
+        A `drift` of NaN means unknown and is ignored. Infinite drift always counts as divergence.
+        `norm` returns the norm of the fragment's previous mean.
+        """
+        if math.isnan(drift):
+            return False
+        if fragment not in self._history:
+            self._history[fragment] = (local_steps, 0.0, 0.0)
+            return drift == math.inf
+
+        steps_before, divisor, largest = self._history[fragment]
+        steps = local_steps - steps_before
+        min_divisor = DECAY * divisor
+        divisor = max(1.0, steps, min_divisor)
+        drift /= divisor  # from here on, it is the drift per local step
+        if drift == math.inf:
+            return True
+        # the first rounds of a resumed run may all precede its first step
+        if not (steps or largest):
+            return False
+
+        # The drifts of fragments add up in squares to that of the whole model.
+        typical = self._typical_drift()
+        root_count = math.sqrt(len(self._history))
+        self._peak = max(self._peak, typical * root_count)
+        if steps > 0 and largest > 0 and drift > max(MAX_DRIFT_GROWTH * largest, typical):
+            model_drift = drift * root_count  # if all fragments drifted like this one
+            if model_drift > MAX_DRIFT_GROWTH * self._peak:
+                return True
+            # Weights near zero, such as a bias, exceed any fraction of their norm with noise alone.
+            is_noise = model_drift < self._peak / MAX_DRIFT_GROWTH
+            if not is_noise and drift * divisor > MAX_RELATIVE_DRIFT * norm():
+                return True
+            drift = 2 * largest  # so that further growth is examined too
+
+        if steps >= min_divisor:
+            largest = DECAY * largest
+        self._history[fragment] = (local_steps, divisor, max(drift, largest))
+        return False
+
+    def _typical_drift(self) -> float:
+        squares = math.fsum(largest**2 for _, _, largest in self._history.values())
+        return math.sqrt(squares / len(self._history))
+
+    def reset(self) -> None:
+        """Clears the recent drift, after a recovery or a change of the trained parameters."""
+        self._history.clear()
+
 
 MAX_PEAK_GROWTH = 2.0
 """If the largest weight of a fragment grows by more than this factor in one cycle, the fragment's
@@ -26,19 +127,27 @@ drift is measured exactly instead of from a sample."""
 class Recovery:
     """The health of one replica. The communicator starts a recovery, and a merge finishes it."""
 
-    def __init__(self, store: FragmentStore, hooks: ReplicaHooks):
+    def __init__(self, store: FragmentStore, counters: RankCounters):
         self._store = store
-        self._hooks = hooks
+        self._counters = counters
         self.reason = Health.HEALTHY
         """The reason for the current recovery, until the mean has been applied to the model."""
         self.latest_reason = Health.DIVERGED
         """The reason for the latest recovery, also after it has finished."""
+        self.on_reset: Callable[[], None] = lambda: None
+        """Called on the training thread once the other ranks' mean has replaced the model."""
         self.divergence = DivergenceDetector()
         self.drifts: dict[int, float] = {}
         """The L2 distance of each fragment's latest snapshot from the mean before it."""
-        self._stage: object = 0
+        self._stage = (0, 0)
+        self._warm_up_steps = 0
         self._peaks: dict[int, float] = {}  # of each fragment's previous snapshot
         self._first_invalid_step: int | None = None  # of a copy with NaN or Inf
+
+    def follow_optimizers(self, reset: Callable[[], None]) -> None:
+        """Allows for the warm-up of real optimizers, and has `reset` called after a recovery."""
+        self.on_reset = reset
+        self._warm_up_steps = WARM_UP_STEPS
 
     @property
     def is_recovering(self) -> bool:
@@ -65,7 +174,8 @@ class Recovery:
         # Once the store is frozen, divergence must not make the final average fail.
         if latest is None or self._store.is_frozen:
             return False
-        stage = self._hooks.training_stage()
+        counters = self._counters
+        stage = counters.trained_parameters, min(counters.local_steps, self._warm_up_steps)
         if stage != self._stage:
             self._stage = stage
             self.divergence.reset()
@@ -77,7 +187,7 @@ class Recovery:
         if math.isfinite(drift):
             self.drifts[views.fragment.index] = drift
         # Weighting by speed or by shard lengthens the local steps on purpose.
-        drift /= max(1.0, self._hooks.lr_scale())
+        drift /= max(1.0, counters.lr_scale)
         norm = partial(latest.norm, views)  # a pass over the fragment, which is rarely needed
         return self.divergence.has_diverged(views.fragment.index, drift, entry.sent_step, norm)
 
@@ -132,3 +242,38 @@ class Recovery:
     def finish(self) -> None:
         """Records that the mean has been applied to the model. Call it under the lock."""
         self.reason = Health.HEALTHY
+
+
+MAX_COSINE = 0.25
+"""In `PersistenceTest`, cosines above this add to the evidence, by at most 1 each. Smaller cosines
+subtract from it."""
+THRESHOLD = 3
+"""In `PersistenceTest`, the evidence must exceed this times the logarithm of the number of vectors,
+so long runs need more evidence."""
+
+
+class PersistenceTest:
+    """Tests whether a sequence of vectors keeps its direction, which noise does not.
+
+    It is a cumulative sum test (E. S. Page, "Continuous Inspection Schemes", 1954) on the cosine
+    similarity of each vector with the vector before the last. Consecutive vectors would share stale
+    updates. The vectors must hold integers, so that all machines compute the same result.
+    """
+
+    def __init__(self) -> None:
+        self._vectors: deque[np.ndarray] = deque(maxlen=2)
+        self._length = 0
+        self.evidence = 0.0
+
+    def add(self, vector: np.ndarray) -> bool:
+        """Adds the next vector, and returns whether the latest vectors keep their direction."""
+        self._length += 1
+        if self._length > 2:
+            earlier = self._vectors[0]
+            norms = np.linalg.norm(vector) * np.linalg.norm(earlier)
+            cosine = float(np.vdot(vector, earlier) / (norms or 1))
+            self.evidence = max(0.0, self.evidence + min(1.0, cosine / MAX_COSINE - 1))
+        self._vectors.append(vector)
+        threshold = THRESHOLD * math.log(self._length)
+        self.evidence = min(self.evidence, threshold + 1)  # so that it soon fades with its cause
+        return self.evidence > threshold

@@ -46,27 +46,24 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import Tensor, nn
 
-from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags
 from lasgd.averaging.interface.requests import (
     AllReduceInput,
     AllReduceResult,
     FailedResponse,
     Momenta,
 )
+from lasgd.averaging.interface.status import Health, RankCounters, RankRequestFlags
 from lasgd.averaging.model.external_writes import ExternalWrites
 from lasgd.averaging.model.final_average import FinalAverage
 from lasgd.averaging.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule, FragmentCycle
 from lasgd.averaging.model.fragment_state import FragmentState, ResidualState
 from lasgd.averaging.model.fragment_store import FragmentStore
-from lasgd.averaging.model.health import Health
-from lasgd.averaging.model.hooks import NO_HOOKS, ReplicaHooks
 from lasgd.averaging.model.recovery import Recovery
-from lasgd.averaging.tensors.flat_layout import FlatLayout, ModelFragment, Section, real_view
+from lasgd.averaging.tensors.flat_layout import FlatLayout, ModelFragment, Section
 from lasgd.averaging.tensors.fragment_views import FragmentViews
 from lasgd.averaging.tensors.model_reader import ModelReader
 from lasgd.averaging.tensors.stream_fences import create_fences
@@ -101,10 +98,8 @@ class Replica:
         fragments: The number of fragments.
         keeps_mean: Whether to keep the latest mean, which outer momentum needs.
         averages_on_host: Whether the residual and the latest mean are offloaded to CPU memory.
-        sends_from_device: Whether snapshots stay on the residual's device, because the averager
+        sends_from_device: Whether snapshots stay on the residual's device, because the reducer
             compresses them there.
-        hooks: Callbacks into the runtime. They can postpone a merge or set the outer momentum,
-            and are notified of each mean, merge and recovery. The default hooks do nothing.
     """
 
     def __init__(
@@ -116,26 +111,29 @@ class Replica:
         keeps_mean: bool = False,
         averages_on_host: bool = False,
         sends_from_device: bool = False,
-        hooks: ReplicaHooks = NO_HOOKS,
     ):
         layout = model if isinstance(model, FlatLayout) else FlatLayout(model)
         self.counters = counters
-        self.hooks = hooks
+        self.outer_momentum_of: Callable[[Tensor], float] | None = None
+        self.merged: set[int] = set()
+        """The indices of the fragments that merges have changed. Its reader empties it."""
+        self._may_merge = True
+        self._is_in_use: Callable[[Tensor], bool] | None = None
         self.sends_from_device = sends_from_device
         self.fences = create_fences(layout.device, averages_on_host)
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
-        self.recovery = Recovery(self.store, hooks)
+        self.recovery = Recovery(self.store, counters)
         self.reader = ModelReader(self.fences)
         self.writes = ExternalWrites(self.store, self.recovery, counters)
         self.cycle = FragmentCycle(self.store, self.recovery, self.writes, self.reader, fragments)
         self.copy_schedule = CopySchedule()
         self.scales = UpdateScales(counters)
-        self.final = FinalAverage(self.store, self.recovery, self.writes, hooks)
+        self.final = FinalAverage(self.store, self.recovery, self.writes)
         self.fences.after_training()  # orders the communicator's first read after all of this
 
     def set_outer_momentum(self, of_parameter: Callable[[Tensor], float]) -> None:
-        """Replaces `hooks.outer_momentum`. Call it before the first round."""
-        self.hooks = replace(self.hooks, outer_momentum=of_parameter)
+        """Gives each parameter its own outer momentum. Call it before the first round."""
+        self.outer_momentum_of = of_parameter
 
     # 1. Snapshot
 
@@ -158,7 +156,7 @@ class Replica:
             the fragment has no usable copy  s = m', the latest mean, with `has_update` False
             the rank is recovering           s = 0, with weight 0
 
-        `momentum` is the outer momentum of the round. Unless it is 0, `hooks.outer_momentum` takes
+        `momentum` is the outer momentum of the round. Unless it is 0, `outer_momentum_of` takes
         precedence. `exponents` are the agreed scales (scales.py). After an external write, no copy
         is usable. The result is valid until the next snapshot.
         """
@@ -257,7 +255,7 @@ class Replica:
 
     def _momenta(self, fragment: ModelFragment, momentum: float | None) -> Momenta:
         """Returns the outer momentum of a fragment's parameters, or nothing if all have 0."""
-        of_parameter = self.hooks.outer_momentum
+        of_parameter = self.outer_momentum_of
         if momentum == 0 or (momentum is None and of_parameter is None):
             return []
         runs: list[tuple[int, float]] = []
@@ -318,8 +316,6 @@ class Replica:
             is_copy = mean is not outcome.values
             outcome = replace(outcome, values=mean)
             views.round_ones(mean)
-            if sent.weight:
-                self._report_mean(views, outcome, momenta)
 
             with self.store.lock:
                 self.fences.before_communicator_access()
@@ -340,17 +336,13 @@ class Replica:
             if is_copy:
                 self.fences.wait_side_stream()  # the next round overwrites the source of that copy
 
-    def _report_mean(
-        self, views: FragmentViews, outcome: AllReduceResult, momenta: Momenta
-    ) -> None:
-        """Passes the `on_mean` hook a function that returns the unamplified mean on demand."""
-        latest = self.latest_mean
+    def read_mean(self, sent: AllReduceInput, outcome: AllReduceResult) -> Tensor:
+        """Returns the mean of the current round without any gain. Call it before `correct`."""
         assert outcome.values is not None
-        if outcome.is_sparse and latest is not None:
-            # A sparse round has multiplied the update of the mean by its gain.
-            self.hooks.on_mean(views, partial(latest.undo_update, views, outcome, momenta))
-        else:
-            self.hooks.on_mean(views, outcome.values.detach)
+        if outcome.is_sparse and self.latest_mean is not None:
+            views = self.store.states[self.cycle.position].views
+            return self.latest_mean.undo_update(views, outcome, sent.momenta)
+        return devices.to_device(outcome.values, self.store.residual.device)
 
     def _own_momenta(
         self,
@@ -384,17 +376,17 @@ class Replica:
             return
         try:
             self.writes.collect()
-            if not self._may_merge():
+            if not self._is_ready_to_merge():
                 return
             self.fences.before_training_access()
             self.writes.drop_outdated_corrections()
             replaces_model = all(entry.state is ResidualState.REPLACEMENT for entry in store.states)
             pending = [entry for entry in store.states if entry.is_pending]
             for entry in pending:
-                self.hooks.on_apply(entry.views.fragment)
+                self.merged.add(entry.views.fragment.index)
                 self.counters.staleness.add(self.counters.local_steps - entry.pending_since_step)
                 # x <- x + r ;  r <- 0, or x <- r at the end of a recovery
-                store.apply(entry, skips=self.hooks.tensors_in_use())
+                store.apply(entry, skips=self._is_in_use)
             if replaces_model:  # any external writes are gone with the old weights
                 self.writes.pending.clear()
             # Copies with their own memory are renewed now, because there may be no latest mean to
@@ -409,9 +401,9 @@ class Replica:
         finally:
             store.lock.release()
         if must_reset:
-            self.hooks.on_recovery()
+            self.recovery.on_reset()
 
-    def _may_merge(self) -> bool:
+    def _is_ready_to_merge(self) -> bool:
         """Returns whether the pending corrections may be applied now. Call it under the lock."""
         if self.store.is_frozen:  # the final average will overwrite the model
             return False
@@ -419,7 +411,17 @@ class Replica:
             return False
         if self.writes.has_written_while_rejoining:  # the next snapshot starts another recovery
             return False
-        return self.hooks.may_merge()
+        return self._may_merge
+
+    def merge_and_defer(self) -> None:
+        """Merges now, and makes `merge` do nothing until the next call of this method."""
+        self._may_merge = True
+        self.merge()
+        self._may_merge = False
+
+    def spare(self, is_in_use: Callable[[Tensor], bool] | None) -> None:
+        """Makes merges leave out the tensors that a backward pass may still need, if any."""
+        self._is_in_use = is_in_use
 
     # 4. Hand over
 
@@ -493,17 +495,6 @@ class Replica:
             flat = torch.empty(self.layout.size, dtype=self.layout.dtype)
         return self.store.read_model(flat)
 
-    # Only for baselines that average gradients. `GradientSyncedReplica` overrides both methods.
-
-    def gradient(self) -> AllReduceInput:
-        """Returns a flat copy of the gradients and the buffers, for synchronous SGD."""
-        return read_gradients(self.store)
-
-    def set_gradient(self, outcome: Outcome) -> None:
-        """Writes the mean of a `gradient` into the model. A failure changes nothing."""
-        if not isinstance(outcome, FailedResponse) and outcome.values is not None:
-            write_gradients(self.store, outcome.values)
-
     # Properties
 
     @property
@@ -538,54 +529,3 @@ class Replica:
         It is HEALTHY once all means have arrived, which is one merge earlier than `is_healthy`.
         """
         return self.recovery.reason if self.is_recovering else Health.HEALTHY
-
-
-# Flat gradients, for synchronous SGD
-
-
-@torch.no_grad()
-def read_gradients(store: FragmentStore) -> AllReduceInput:
-    """Returns a flat copy of all gradients (zeros for missing ones), followed by the buffers.
-
-    If any value is NaN or Inf, it returns zeros of weight 0. Call it on the training thread, with a
-    store that has a single fragment.
-    """
-    (entry,) = store.states
-    views = entry.views
-    store.fences.after_training()  # orders the read after the backward pass
-    with store.fences.side_stream():
-        store.fences.before_communicator_access()
-        for group in views.parameter_groups:
-            for view, rows in zip(group.sent, group.rows, strict=True):
-                gradient = rows.slot.tensor().grad
-                if gradient is None:
-                    view.zero_()
-                else:
-                    view.copy_(real_view(gradient))
-        views.read_model(views.buffer_groups)
-        is_finite = store.is_finite(views.sent)
-        if not is_finite:
-            views.sent.zero_()
-        values = store.to_host(views.sent)
-    return AllReduceInput(values, weight=float(is_finite), is_gradient=True)
-
-
-@torch.no_grad()
-def write_gradients(store: FragmentStore, mean: Tensor) -> None:
-    """Writes the flat `mean` into every parameter's `.grad`, and into the buffers.
-
-    Call it on the training thread, with a store that has a single fragment. The mean passes through
-    the residual's memory, which must not hold a correction.
-    """
-    (entry,) = store.states
-    views = entry.views
-    with store.fences.side_stream():
-        store.fences.before_communicator_access()
-        views.residual.copy_(mean)  # the host waits for this copy, so no fence is needed
-    for group in views.parameter_groups:
-        for gradient, rows in zip(group.residual, group.rows, strict=True):
-            parameter = rows.slot.tensor()
-            if parameter.grad is None:
-                parameter.grad = torch.empty_like(parameter)
-            real_view(parameter.grad).copy_(gradient)
-    views.replace_buffers()

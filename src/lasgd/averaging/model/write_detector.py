@@ -4,20 +4,164 @@ Loading weights, masking, clamping and rolling back are such writes. The detecto
 fingerprint of all elements at the end of each optimizer step, and compares it at the start of the
 next step. It therefore does not matter whether the script writes through a parameter, its `.data`
 or any other alias. Weights that were swapped out and restored in between do not count.
+
+A fingerprint holds all elements of a small tensor. A large tensor is cut into blocks, and each
+block contributes its dot product with one fixed random vector. Unlike a sum or a norm, that product
+changes with a permutation or a sign. Unlike a hash, it changes only slightly with a rounding error.
+
+Taking a fingerprint reads every element once, and does not synchronize a GPU.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.averaging.model.fingerprints import Fingerprinter
-from lasgd.averaging.tensors.flat_layout import FlatLayout, Section, TensorSlot
+from lasgd.averaging.tensors.flat_layout import FlatLayout, MemoryWatch, Section, TensorSlot
 from lasgd.system import devices
+
+RELATIVE_TOLERANCE = 1e-6
+"""A change of less than this share of a tensor's largest entry in the fingerprint counts as a
+rounding error, such as from undoing a perturbation. For one element of a large tensor, that is
+about 2e-4 of a typical element."""
+
+BLOCK_ELEMENTS = 1024
+MAX_SMALL_ELEMENTS = 8 * BLOCK_ELEMENTS
+"""A tensor of up to this size is compared whole. With fewer blocks, all of its products could be
+small by chance, and its rounding errors would then count as changes."""
+
+CPU_BATCH_ELEMENTS = 2**17
+GPU_BATCH_ELEMENTS = 2**23
+"""The maximum size of a temporary copy: small enough for a CPU's cache, and on a GPU large enough
+to need few kernel launches."""
+MIN_GPU_BATCHES = 8
+"""On a GPU, which may be nearly full, a temporary copy is also at most this part of the model."""
+
+
+class Fingerprinter:
+    """Takes the fingerprints of some tensors on their device, and compares them on the host."""
+
+    def __init__(self, slots: Sequence[TensorSlot], layout: FlatLayout):
+        # Neighbors of one dtype can share their kernels.
+        self.slots = sorted(slots, key=lambda slot: (_is_large(slot), str(slot.dtype)))
+        """The tensors, in the order of their entries in a fingerprint."""
+        lengths = [_count_entries(slot) for slot in self.slots]
+        self._offsets = np.cumsum([0, *lengths])
+        self._vector = devices.to_device(_create_vector(layout.dtype), layout.device)
+        self._batch_elements = CPU_BATCH_ELEMENTS
+        if not self._vector.is_cpu:
+            self._batch_elements = min(GPU_BATCH_ELEMENTS, layout.size // MIN_GPU_BATCHES)
+        self._watch = MemoryWatch(self.slots)
+        self._create_views()
+
+    def take(self) -> Tensor:
+        """Returns a fingerprint of the current values. Training thread only."""
+        if self._has_copies or self._watch.has_changed():  # the script has assigned other tensors
+            self._create_views()
+        fingerprint = self._vector.new_empty(int(self._offsets[-1]))
+        parts = iter(fingerprint.split(self._lengths))
+        for tensors in self._small:
+            next(parts).copy_(torch.cat(tensors))
+
+        scratch = self._vector.new_empty(self._scratch_rows, BLOCK_ELEMENTS)
+        for batch in self._batches:
+            blocks = batch[0] if len(batch) == 1 else torch.cat(batch)
+            if blocks.dtype != scratch.dtype:  # a 16-bit product would round small changes away
+                blocks = scratch[: len(blocks)].copy_(blocks)
+            torch.mv(blocks, self._vector, out=next(parts))  # `out` also keeps autocast away
+            del blocks  # before the next copy is allocated
+        return fingerprint
+
+    def read_versions(self) -> list[int]:
+        """Returns PyTorch's version counter of each of the `slots`, as of the latest `take`."""
+        return [tensor._version for tensor in self._tensors]
+
+    def find_changed(self, before: np.ndarray, after: np.ndarray) -> list[TensorSlot]:
+        """Returns the tensors in which two fingerprints differ by more than rounding errors."""
+        if np.array_equal(before, after):
+            return []
+        # A rollback from NaN or Inf is a write. Becoming NaN is not, as it starts a recovery.
+        before = np.nan_to_num(before.astype(np.float64), posinf=0.0, neginf=0.0)
+        change = np.nan_to_num(np.abs(after - before), posinf=0.0)
+        begins = self._offsets[:-1]
+        largest_changes = np.maximum.reduceat(change, begins)
+        largest_entries = np.maximum.reduceat(np.abs(before), begins)
+        has_changed = largest_changes > RELATIVE_TOLERANCE * largest_entries
+        return list(itertools.compress(self.slots, has_changed))
+
+    @torch.inference_mode(False)
+    def _create_views(self) -> None:
+        """Creates views of the tensors, which stay valid until a tensor's address changes."""
+        self._tensors = [slot.values().detach() for slot in self.slots]
+        ordered = [_in_memory_order(tensor) for tensor in self._tensors]
+        # A tensor with gaps in its memory has no flat view, so it is copied for each fingerprint.
+        self._has_copies = not all(tensor.is_contiguous() for tensor in ordered)
+        flat = [tensor.reshape(-1) for tensor in ordered]
+
+        small = [tensor for tensor in flat if len(tensor) <= MAX_SMALL_ELEMENTS]
+        self._small = [list(run) for _, run in itertools.groupby(small, lambda each: each.dtype)]
+        self._batches = self._form_batches(flat[len(small) :])
+
+        batch_rows = [sum(map(len, batch)) for batch in self._batches]
+        self._lengths = [sum(map(len, tensors)) for tensors in self._small] + batch_rows
+        self._scratch_rows = 0
+        for batch, rows in zip(self._batches, batch_rows, strict=True):
+            if batch[0].dtype != self._vector.dtype:
+                self._scratch_rows = max(self._scratch_rows, rows)
+        self._watch.record()
+
+    def _form_batches(self, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+        """Returns the blocks of the flat `tensors` in order, as the matrices of each product."""
+        is_on_cpu = self._vector.is_cpu
+        max_rows = max(1, self._batch_elements // BLOCK_ELEMENTS)
+        batches: list[list[Tensor]] = []
+        free_rows = 0
+        for matrix in itertools.chain.from_iterable(map(_as_blocks, tensors)):
+            needs_copy = matrix.dtype != self._vector.dtype
+            for part in matrix.split(max_rows) if needs_copy else [matrix]:
+                # On a CPU, joining matrices would take longer than the calls that it saves.
+                if is_on_cpu or len(part) > free_rows or part.dtype != batches[-1][0].dtype:
+                    batches.append([])
+                    free_rows = max_rows
+                batches[-1].append(part)
+                free_rows -= len(part)
+        return batches
+
+
+def _create_vector(dtype: torch.dtype) -> Tensor:
+    """Returns distinct factors of similar magnitude in a random order, on the CPU."""
+    factors = np.linspace(0.5, 1.0, BLOCK_ELEMENTS)
+    # If exactly half were negative, the products of a constant tensor would all but vanish.
+    factors[BLOCK_ELEMENTS // 16 :: 2] *= -1
+    np.random.default_rng(0).shuffle(factors)
+    return torch.tensor(factors, dtype=dtype, device=devices.CPU)
+
+
+def _as_blocks(flat: Tensor) -> Iterator[Tensor]:
+    """Yields views with one block per row. The last block may overlap the one before it."""
+    remainder = len(flat) % BLOCK_ELEMENTS
+    yield flat[: len(flat) - remainder].view(-1, BLOCK_ELEMENTS)
+    if remainder:
+        yield flat[-BLOCK_ELEMENTS:].view(1, BLOCK_ELEMENTS)
+
+
+def _is_large(slot: TensorSlot) -> bool:
+    return slot.shape.numel() > MAX_SMALL_ELEMENTS
+
+
+def _count_entries(slot: TensorSlot) -> int:
+    elements = slot.shape.numel()
+    return -(-elements // BLOCK_ELEMENTS) if _is_large(slot) else elements
+
+
+def _in_memory_order(tensor: Tensor) -> Tensor:
+    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
 
 
 class _Comparison(NamedTuple):

@@ -7,26 +7,26 @@ training thread.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
-from lasgd.averaging.model.buffer_probe import BufferProbe, is_mask
-from lasgd.averaging.model.external_writes import WINDOW_STEPS
+from lasgd.averaging.model.external_writes import REPEAT_STEPS, WINDOW_STEPS
+from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.model.write_detector import WriteDetector
 from lasgd.averaging.tensors.flat_layout import Section, TensorSlot
-from lasgd.runtime.engine.rank_context import RankContext
 
 
 class WriteMonitor:
     """Checks for external writes before each optimizer step, and accepts the values after it."""
 
-    def __init__(self, context: RankContext, is_enabled: bool):
+    def __init__(self, replica: Replica, warn: Callable[[str], None], is_enabled: bool):
         """Creates a monitor, which does nothing unless `is_enabled` is set."""
-        self._context = context
-        self._replica = context.replica
-        self._writes = context.replica.writes
+        self._warn = warn
+        self._replica = replica
+        self._writes = replica.writes
         self._buffers = BufferProbe()
         self._steps = 0
         self._has_warned_of_recurrence = False
@@ -115,11 +115,10 @@ class WriteMonitor:
         slots, weights = run_weights
         for slot in slots:
             slot.values().copy_(weights[slot.begin : slot.end].view(slot.shape))
-        for fragment in self._replica.fragments:
-            self._replica.hooks.on_apply(fragment)
+        self._replica.merged.update(range(len(self._replica.fragments)))
         self.accept()
         logging.getLogger("lasgd").warning(
-            f"{self._context.lifecycle.where}: the script has overwritten {written[0]!r} after "
+            f"rank {self._replica.counters.rank}: the script has overwritten {written[0]!r} after "
             "this rank had joined or resumed the run. The run's weights have been restored. Load "
             "initial weights before lasgd.attach"
         )
@@ -153,7 +152,7 @@ class WriteMonitor:
                 "the whole model is sent each time, and the run continues without outer momentum, "
                 "which costs accuracy on slow links"
             )
-        self._context.warn(
+        self._warn(
             f"the script keeps changing {slot.name!r} outside of optimizer.step(), so {consequence}"
         )
 
@@ -171,8 +170,85 @@ class WriteMonitor:
             return
         self._writes.unmatched = None
         if not self._writes.are_recurring:
-            self._context.warn(
+            self._warn(
                 f"this rank's change of {unmatched[1]!r} outside of optimizer.step() was undone, "
                 "because only the leader's changes count. Make it on every rank at the same point "
                 "of training, such as the end of an epoch"
             )
+
+
+MIN_KEPT_SHARE = 1 / 3
+"""A buffer is no statistic if a change keeps this share of its nonzero values. A queue that began
+empty keeps about half of them at its second change."""
+
+
+@dataclass
+class _Observation:
+    slot: TensorSlot
+    remaining_steps: int = REPEAT_STEPS
+    before: Tensor | None = None  # a CPU copy from the end of the latest step
+
+
+class BufferProbe:
+    """Finds out whether a buffer that keeps changing may be averaged.
+
+    A step gives all elements of a running statistic new values, and the mean of such statistics is
+    a statistic too. A queue, a memory bank or a mask keeps most of its values, and the mean of
+    unrelated entries is no valid entry. Each rank therefore keeps its own values of such a buffer.
+
+    It observes one change of each buffer that is added, and synchronizes a GPU until then.
+    """
+
+    def __init__(self) -> None:
+        self._observations: list[_Observation] = []
+
+    def add(self, slot: TensorSlot) -> None:
+        """Begins to observe a buffer that the script has changed."""
+        if is_mask(slot):  # a single correction would spoil it for good
+            slot.keep_local()
+        else:
+            self._observations.append(_Observation(slot))
+
+    def step_done(self) -> None:
+        """Records the buffers at the end of a step boundary, after any correction."""
+        for observation in self._observations:
+            observation.before = _read(observation.slot)
+
+    def before_step(self) -> None:
+        """Judges the buffers that the script has changed since `step_done`."""
+        self._observations = [each for each in self._observations if not _judge(each)]
+
+
+def _judge(observation: _Observation) -> bool:
+    """Makes a buffer local if it is no statistic. Returns whether the observation has ended."""
+    before = observation.before
+    if before is None:
+        return False
+    after = _read(observation.slot)
+    if torch.equal(before, after):
+        observation.remaining_steps -= 1
+        return observation.remaining_steps == 0
+    if _keeps_values(before, after):
+        observation.slot.keep_local()
+    return True
+
+
+def _keeps_values(before: Tensor, after: Tensor) -> bool:
+    # Zeros say nothing, because they also stay in a statistic of something that has not occurred.
+    is_nonzero = after != 0
+    min_kept = max(1.0, MIN_KEPT_SHARE * int(is_nonzero.sum()))
+    if int((is_nonzero & (after == before)).sum()) >= min_kept:
+        return True
+    # A queue may shift its entries. In 16 bits, values would recur by chance.
+    return after.element_size() > 2 and int(torch.isin(after[is_nonzero], before).sum()) >= min_kept
+
+
+def _read(slot: TensorSlot) -> Tensor:
+    return slot.values().detach().to("cpu", copy=True)
+
+
+def is_mask(buffer: TensorSlot) -> bool:
+    """Returns whether a buffer holds zeros, ones and nothing else. Synchronizes the GPU."""
+    is_zero = buffer.values() == 0
+    is_one = buffer.values() == 1
+    return bool((is_zero | is_one).all() & is_zero.any() & is_one.any())

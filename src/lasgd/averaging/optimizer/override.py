@@ -1,6 +1,7 @@
 """Replaces the user's hyperparameters with local values during each optimizer step.
 
-averaging/update_rule/hyperparameters.py computes the values. See docs/design/0100-one-update-rule.md.
+averaging/update_rule/hyperparameters.py computes the values. See
+docs/explanation/algorithms.md#why-this-rule.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.averaging.optimizer.clipping import ClippingMonitor
-from lasgd.averaging.optimizer.objectives import ObjectiveMonitor
-from lasgd.averaging.optimizer.rare_gradients import GradientCounter
+from lasgd.averaging.optimizer.gradient_monitors import (
+    ClippingMonitor,
+    GradientCounter,
+    ObjectiveMonitor,
+)
 from lasgd.averaging.optimizer.schedule_free import ScheduleFreeCorrection
 from lasgd.averaging.optimizer.step_hooks import (
     has_closure,
@@ -27,7 +30,6 @@ from lasgd.averaging.tensors.flat_layout import memory_key
 from lasgd.averaging.update_rule import families
 from lasgd.averaging.update_rule.hyperparameters import Conditions, Hyperparameters, derive_update
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import RuntimeComponent
 
 MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
@@ -41,7 +43,7 @@ _Rate = tuple[Any, int]
 """A learning rate, and if it is a tensor, the count of its in-place operations."""
 
 
-class HyperparameterOverride(RuntimeComponent):
+class HyperparameterOverride:
     """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
 
     Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
@@ -84,6 +86,8 @@ class HyperparameterOverride(RuntimeComponent):
             name: ids.get(memory_key(each), id(each)) for name, each in (parameters or {}).items()
         }
         self._local = {self._ids[name] for name in local if name in self._ids}
+        self.lr_scale = 1.0
+        """The factor by which weighting has scaled the learning rates of the latest step."""
         self._bypassed_steps = 0
         self._gradients = GradientCounter()
         self.objectives = ObjectiveMonitor(optimizers)
@@ -209,6 +213,7 @@ class HyperparameterOverride(RuntimeComponent):
             self._clipping.measure()
 
         conditions = self._read_conditions()
+        self.lr_scale = conditions.lr_scale
         written = {self._ids.get(name) for name in conditions.written}
         has_exceptions = bool(written or self._local or self._gradients.probabilities)
         originals = self._originals[optimizer] = []

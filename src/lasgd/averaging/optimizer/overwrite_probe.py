@@ -9,14 +9,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from lasgd.averaging.agreement.lifecycle import RunLifecycle
 from lasgd.averaging.optimizer.step_hooks import (
     WriteObserver,
     optimizer_parameters,
     register_step_hooks,
 )
-from lasgd.averaging.state.lifecycle import RunLifecycle
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.system.torch_distributed import local_tensor
 
 OFFSET_STEPS = 32
@@ -31,7 +30,7 @@ MIN_REMAINING = 0.25
 step."""
 
 
-class OverwriteProbe(RuntimeComponent):
+class OverwriteProbe:
     """Adds an offset to a small parameter during an early step, and checks that it is preserved.
 
     It measures an update in step 2 and adds the offset in step 3. If the outcome is unclear, it

@@ -51,13 +51,10 @@ class OptimizerHooks:
         optimizers: Sequence[Optimizer],
         before: Callable[[], None],
         after: Callable[[int], None],
-        averages_gradients: bool,
         writes: WriteObserver,
-        expects_backward: Callable[[], bool],
+        expects_backward: Callable[[], bool] = lambda: False,
     ):
         """Registers the hooks on `optimizers`, which have passed `check_optimizers`.
-
-        With `averages_gradients`, `optimizer.step(closure)` raises ConfigurationError.
 
         `writes` is called wherever the script runs within a local step: between two optimizers, and
         in a closure. If `expects_backward()` is true when the last of several optimizers has
@@ -67,7 +64,6 @@ class OptimizerHooks:
         self._optimizers = optimizers
         self._before = before
         self._after = after
-        self._averages_gradients = averages_gradients
         self._writes = writes
         self._expects_backward = expects_backward
         self._may_realign = True
@@ -169,14 +165,8 @@ class OptimizerHooks:
         self._handles = []
 
     def _on_pre(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        if self._averages_gradients and has_closure(args, kwargs):
-            raise ConfigurationError(
-                "a closure computes gradients within the step, when it is too late to average "
-                "them. Call backward() first, and then optimizer.step() without a closure"
-            )
         # An optimizer that steps again begins a new local step, unless a mark will end this step.
-        # Algorithms that average gradients cannot wait for that, as each step needs its average.
-        if optimizer in self._stepped and (self._averages_gradients or not self._is_marked):
+        if optimizer in self._stepped and not self._is_marked:
             self.end_step(optimizer)
         if self._stepped and optimizer not in self._stepping:
             self._writes.check()  # the script has run since the previous optimizer's step

@@ -15,7 +15,7 @@ Sparse rounds multiply each update of the mean by the gain 1 / (1 - beta), in pl
 That gain is n, and at most 4.
 
 The constants were chosen on the development tasks of benchmarks/census. Each has rows in the
-ablation (docs/design/ablation.md), whose names are given in quotes below.
+ablation (docs/results/ablation.md), whose names are given in quotes below.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Conditions(NamedTuple):
     """What the update of one rank depends on, apart from its optimizer."""
 
     ranks: float
-    """The effective number of ranks: the sum of their speeds (elastic/state/weighting.py)."""
+    """The effective number of ranks: the sum of their speeds (elastic/progress/weighting.py)."""
     members: int
     """The number of ranks, however fast they are."""
     cycle_steps: float = 4.0

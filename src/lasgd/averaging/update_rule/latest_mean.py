@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from lasgd.averaging.compression.codec_implementations import tile_size
+from lasgd.averaging.compression.codecs import tile_size
 from lasgd.averaging.interface.requests import AllReduceResult, Momenta
 from lasgd.averaging.tensors.flat_layout import ModelFragment
 from lasgd.averaging.tensors.fragment_views import FragmentViews

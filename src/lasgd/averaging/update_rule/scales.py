@@ -17,8 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags
 from lasgd.averaging.interface.requests import AllReduceInput, RoundPurpose
+from lasgd.averaging.interface.status import RankCounters, RankRequestFlags
 from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorRowRange
 from lasgd.averaging.tensors.fragment_views import FragmentViews
 from lasgd.averaging.update_rule.latest_mean import LatestMean
@@ -35,7 +35,7 @@ memory."""
 
 
 class AgreedScales:
-    """The scales of the updates on which all ranks have agreed; a part of `SharedRunState`."""
+    """The scales of the updates on which all ranks have agreed; a part of `RunState`."""
 
     def __init__(self) -> None:
         self.exponents: Mapping[str, int] = {}

@@ -3,6 +3,10 @@
 The leader of each node sends a status to all ranks at every pass, at every new wrapper, and at the
 end of the program. All ranks compare the same statuses at the same pass, and so reach the same
 conclusions. A watchdog thread receives the statuses, and acts if the training thread is blocked.
+
+The ranks of a correct program pass through one sequence of collectives and backward passes. One
+rank may be further along than another, but it is never ahead in one kind of call and behind in
+another. That holds whenever the two positions were taken, so a comparison needs no timing.
 """
 
 from __future__ import annotations
@@ -12,20 +16,110 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
 
+import torch
 import torch.distributed as dist
 from msgspec import Meta
 
-from lasgd.ddp.checks.call_order import CallLog, Position, find_conflict, group_name, groups_with
-from lasgd.ddp.choice.timing import IterationTimes
+from lasgd.ddp.interception.program_calls import Call
 from lasgd.errors import PeerError
 from lasgd.network.messaging.messenger import KEEPALIVE_S, LinkStatus
-from lasgd.network.messaging.protocol import Count, decode, encode
+from lasgd.network.messaging.protocol import Count, Label, Seconds, decode, encode
 from lasgd.network.transport.peers import Peers
 from lasgd.system.output import report
 from lasgd.system.torch_distributed import group_timeout_s
+
+
+class Position(NamedTuple):
+    """How far one rank has come."""
+
+    epoch: Count
+    """How often the counting has begun. Only positions of the same epoch can be compared."""
+    points: Count
+    """The passes and the new wrappers."""
+    groups: dict[Label, tuple[Count, Annotated[str, Meta(pattern="^[a-z_]{1,32}$")]]]
+    """The number of collectives on each process group, and the name of the latest."""
+
+    def count(self, group: str) -> int:
+        """Returns the number of collectives on a process group."""
+        return self.groups.get(group, (0, ""))[0]
+
+
+class CallLog:
+    """Counts the collectives of the thread that has created it. Any thread may read `position`."""
+
+    def __init__(self, node: Collection[int]) -> None:
+        """`node` has the ranks of this rank's machine."""
+        self.position = Position(0, 0, {})
+        self.between_machines = 0
+        """The collectives so far on groups that have a rank of another machine."""
+        self._node = set(node)
+        self._thread = threading.get_ident()
+
+    def restart(self) -> None:
+        """Begins to count again. All ranks must call it at the same point."""
+        self.position = Position(self.position.epoch + 1, 0, {})
+
+    def add_point(self) -> None:
+        """Counts a point at which the ranks compare their statuses."""
+        self.position = self.position._replace(points=self.position.points + 1)
+
+    def is_counted(self) -> bool:
+        """Returns whether a collective that is called now has the same place on all ranks."""
+        is_in_backward = torch._C._current_graph_task_id() != -1
+        return not is_in_backward and threading.get_ident() == self._thread
+
+    def spans_machines(self, group: object) -> bool:
+        """Returns whether a process group has a rank of another machine."""
+        return not self._node.issuperset(ranks_of(group))
+
+    def add_call(self, call: Call) -> None:
+        """Counts a collective."""
+        if self.is_counted() and (name := group_name(call.group)):
+            self.between_machines += self.spans_machines(call.group)
+            latest = {name: (self.position.count(name) + 1, call.name)}
+            self.position = self.position._replace(groups=self.position.groups | latest)
+
+
+def group_name(group: object) -> str:
+    """Returns the name that a process group has on all its ranks, or "" if it has none."""
+    return dist.distributed_c10d._world.pg_names.get(group, "")  # pyright: ignore
+
+
+def ranks_of(group: object) -> Collection[int]:
+    """Returns the global ranks of a process group, or none if PyTorch does not know it."""
+    return dist.distributed_c10d._world.pg_group_ranks.get(group, ())  # pyright: ignore
+
+
+def groups_with(rank: int) -> list[str]:
+    """Returns the names of this rank's process groups to which `rank` belongs too."""
+    members = dist.distributed_c10d._world.pg_group_ranks.copy()
+    return [group_name(group) for group, ranks in members.items() if rank in ranks]
+
+
+def find_conflict(positions: dict[int, Position], groups: list[str]) -> str:
+    """Describes how two ranks that share the `groups` differ in their order, or returns ""."""
+    (rank, own), (other_rank, other) = sorted(positions.items(), key=lambda item: item[1].points)
+    if own.epoch != other.epoch:
+        return ""
+    is_ahead = any(own.count(group) > other.count(group) for group in groups)
+    is_behind = any(own.count(group) < other.count(group) for group in groups)
+    if is_ahead and own.points < other.points:
+        return (
+            f"rank {rank} waits in a collective that rank {other_rank} has not called, while rank "
+            f"{other_rank} continues to train"
+        )
+    if is_ahead and is_behind:
+        return f"ranks {rank} and {other_rank} wait for each other in different process groups"
+    for group in own.groups.keys() & other.groups.keys() & set(groups):
+        count, name = own.groups[group]
+        other_count, other_name = other.groups[group]
+        if count == other_count and name != other_name:
+            return f"rank {rank} has called {name} where rank {other_rank} has called {other_name}"
+    return ""
+
 
 LEAD = 6
 """The number of passes by which a rank may be ahead of the slowest one."""
@@ -52,6 +146,17 @@ Checksums = Sequence[tuple[int, int]]
 Projection = tuple[Count, Count, Annotated[str, Meta(pattern="^[0-9a-f]{1004}$")]]
 """A pass, a number of parameters, and the projection of their gradients in bfloat16 (norms.py)."""
 T = TypeVar("T")
+
+
+Kind = Literal["exact", "averaged", "switch"]
+
+
+class IterationTimes(NamedTuple):
+    """The time from the end of one iteration to that of the next, and the part spent waiting."""
+
+    duration_s: Seconds
+    wait_s: Seconds
+    kind: Kind
 
 
 class Resumed(NamedTuple):

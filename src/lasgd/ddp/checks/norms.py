@@ -1,4 +1,4 @@
-"""Estimates the norm of the mean gradient, which is what the plain program would get to see.
+"""Keeps a program's decisions on the gradient's norm as they would be under DDP.
 
 A local gradient has more noise than the mean, and so a larger norm. A threshold that was chosen
 for DDP would reject far more steps. Now and then, each node therefore sends a short random
@@ -144,3 +144,82 @@ def scale_returned_norms(read_ratio: Callable[[int, Sequence[Tensor]], float]) -
     replace(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", scale_after_clipping)
     replace(torch.nn.utils, "get_total_norm", scale_result)
     replace(torch.nn.utils, "clip_grads_with_norm_", clip_by_local_norm)
+
+
+# Decisions that lasgd cannot adjust
+
+
+WINDOW_STEPS = 20
+MIN_SKIPS = 3
+"""Fewer skips in a window may be those of bad batches."""
+FIRST_PAUSE_STEPS = 256
+"""The exact steps after which averaging is tried again. They double each time."""
+
+SKIPS_MORE = (
+    "the ranks keep skipping optimizer steps that exact gradients may pass, since local gradients "
+    "are larger. Decide by the result of clip_grad_norm_ to average"
+)
+
+
+class SkipWatch:
+    """Notices that a program skips more optimizer steps while it is averaged than in exact steps.
+
+    Such a program decides by a norm that it sums itself. It then gets exact steps, which also show
+    how many it would skip anyway. A skip is a step that has not come after the usual passes.
+    """
+
+    def __init__(self, has_overflowed: Callable[[], bool]):
+        """`has_overflowed` tells whether a GradScaler has caused the latest skip."""
+        self._has_overflowed = has_overflowed
+        self._intervals = deque[int](maxlen=WINDOW_STEPS)
+        self._passes = 0  # since the latest step
+        self._skips = deque[bool](maxlen=WINDOW_STEPS)  # while averaging
+        self._usual = 0  # the passes per step
+        self._excess = 0  # the skips in the window that has ended the averaging
+        self._exact_steps = self._exact_skips = 0
+        self._pause_steps = 0
+        self._next_pause_steps = FIRST_PAUSE_STEPS
+
+    @property
+    def problem(self) -> str:
+        """Why the program needs exact steps, or ""."""
+        return SKIPS_MORE if self._pause_steps > 0 and self._is_excess(self._excess) else ""
+
+    def add_pass(self, is_averaging: bool) -> None:
+        """Counts a backward pass."""
+        is_overdue = self._usual and self._passes and self._passes % self._usual == 0
+        if is_overdue and not self._has_overflowed():
+            self._count(is_averaging, is_skipped=True)
+        self._passes += 1
+
+    def add_step(self, is_averaging: bool) -> None:
+        """Counts an optimizer step, unless another optimizer has stepped since the latest pass."""
+        if not self._passes:
+            return
+        self._intervals.append(self._passes)
+        self._passes = 0
+        if not self.problem:  # otherwise exact steps must be judged by the same number
+            self._usual = statistics.mode(self._intervals)
+        self._count(is_averaging, is_skipped=False)
+
+    def _count(self, is_averaging: bool, is_skipped: bool) -> None:
+        if not is_averaging:
+            self._skips.clear()
+            if self.problem:
+                self._pause_steps -= 1
+                self._exact_steps += 1
+                self._exact_skips += is_skipped
+            return
+        self._skips.append(is_skipped)
+        skips = sum(self._skips)
+        if self.problem:  # the ranks switch a few passes later
+            self._excess = max(self._excess, skips)
+        elif self._is_excess(skips):
+            self._excess = skips
+            self._pause_steps = self._next_pause_steps
+            self._next_pause_steps *= 2
+
+    def _is_excess(self, skips: int) -> bool:
+        """Returns whether a window has more than twice the skips of exact steps."""
+        exact_share = self._exact_skips / max(self._exact_steps, WINDOW_STEPS)
+        return skips >= MIN_SKIPS and skips > 2 * exact_share * WINDOW_STEPS

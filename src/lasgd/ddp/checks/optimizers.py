@@ -27,9 +27,8 @@ from lasgd.averaging.optimizer.step_hooks import (
     wrap_closure,
 )
 from lasgd.averaging.update_rule import families
-from lasgd.ddp.checks.call_order import CallLog
-from lasgd.ddp.checks.lockstep import LEAD, Resumed, Status
-from lasgd.ddp.checks.skips import SkipWatch
+from lasgd.ddp.checks.lockstep import LEAD, CallLog, Resumed, Status
+from lasgd.ddp.checks.norms import SkipWatch
 from lasgd.ddp.checks.unaveraged import ChangeWatch
 from lasgd.errors import ConfigurationError
 from lasgd.system.torch_distributed import count_collectives, count_default_collectives
@@ -153,7 +152,8 @@ class OptimizerWatch:
         """Returns the status of a pass, with what has happened since the previous one."""
         problem = ""
         if self.is_averaging:
-            self._watch_unstepped()
+            if self._unstepped:
+                self._watch_unstepped()
             problem = self._find_problem(self.averaged)
         rates = list(map(total_lr, self.averaged))
         status = Status("pass", problem, rates, self._steps, self._has_changed, self._resumed)

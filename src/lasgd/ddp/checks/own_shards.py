@@ -23,7 +23,7 @@ from torch._functorch import config as functorch_config
 from torch.utils._pytree import tree_leaves
 
 from lasgd.ddp.checks import marks
-from lasgd.ddp.checks.call_order import ranks_of
+from lasgd.ddp.checks.lockstep import ranks_of
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
 from lasgd.ddp.checks.shard_numbers import ShardNumbers
 from lasgd.ddp.interception import program_calls

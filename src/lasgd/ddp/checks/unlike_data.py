@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.averaging.model.health import PersistenceTest
+from lasgd.averaging.model.recovery import PersistenceTest
 from lasgd.ddp.checks.lockstep import Collator, Signs, Status
 from lasgd.system.devices import HostCopy, to_device
 from lasgd.system.torch_distributed import is_dtensor

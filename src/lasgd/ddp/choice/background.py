@@ -1,11 +1,9 @@
-"""Averages the wrappers of a DDP program with the runtime of `attach`.
-
-Unlike a run of `attach`, the group of ranks is fixed, and there is no training budget.
-"""
+"""Averages the wrappers of a DDP program in the background, from one switch to the next."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import threading
 import time
@@ -15,30 +13,31 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lasgd.averaging.agreement.run_state import RunState
+from lasgd.averaging.averager import Averager
+from lasgd.averaging.communicator import Rounds
+from lasgd.averaging.node_averager import NodeAverager
+from lasgd.averaging.node_group import MultiGpuNode, member_module
 from lasgd.averaging.optimizer.override import has_torch_step
 from lasgd.averaging.optimizer.step_hooks import (
+    OptimizerHooks,
     check_optimizers,
     optimizer_parameters,
 )
+from lasgd.averaging.round_options import RoundOptions, RuleOptions, wait_precisions
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.averaging.update_rule.families import VARIABLE, family_of
 from lasgd.ddp.checks.lockstep import Status
 from lasgd.ddp.checks.unaveraged import ChangeWatch, read_buffer
-from lasgd.ddp.choice.link_share import LinkShare
 from lasgd.ddp.choice.reduction import Reduction
-from lasgd.ddp.ranks.cluster import Cluster
-from lasgd.elastic.loop.plan import RunArguments
-from lasgd.elastic.loop.role import Role
-from lasgd.elastic.state.config import MAX_TIMEOUT_S, AveragingConfig
+from lasgd.ddp.ranks.cluster import Cluster, LinkShare
 from lasgd.errors import ConfigurationError
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.gloo import GlooTransport
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.zeromq import ZmqTransport
-from lasgd.runtime.construction import wait_workers
-from lasgd.runtime.nodes.role_selection import wait_node_role
-from lasgd.runtime.workers import RankWorkers
 from lasgd.system.output import report
+from lasgd.system.timeouts import MAX_TIMEOUT_S
 from lasgd.system.torch_distributed import is_dtensor, local_tensor
 
 IDLE_S = 10.0
@@ -46,8 +45,32 @@ IDLE_STEPS = 4
 """Rounds pause when there was no step for IDLE_S, and for the duration of this many steps."""
 
 
-class Engine:
-    """Averages the models of `reductions` in the background, at the steps of `optimizers`.
+class RestingRounds(Rounds):
+    """Rounds that rest while the program evaluates, or has finished."""
+
+    def __init__(self, averager: Averager):
+        super().__init__(averager.reducer, averager.run_state)
+        self._stepped = threading.Condition()
+        self._stepped_s = time.perf_counter()
+
+    def resume(self, stepped_s: float) -> None:
+        """Records the time of the latest step. The training thread calls it."""
+        with self._stepped:
+            self._stepped_s = stepped_s
+            self._stepped.notify()
+
+    def wait_between_rounds(self) -> None:
+        """Blocks until the next step, if the latest one was long ago."""
+        idle_s = max(IDLE_S, IDLE_STEPS * self.replica.counters.step_s)
+        arrived_s = self.arrived_s or -math.inf
+        with self._stepped:
+            if arrived_s - self._stepped_s >= idle_s:
+                self._stepped.wait_for(lambda: arrived_s - self._stepped_s < idle_s)
+                self._due_s = None  # the rest is no part of the next round's duration
+
+
+class BackgroundAveraging:
+    """Owns the `Averager` of the models of `reductions`, and calls it at the optimizers' steps.
 
     `optimizer.step` never raises a failure of the averaging, because all ranks must react at the
     same pass. `add_pass` reports it instead.
@@ -74,7 +97,9 @@ class Engine:
         self.averaged = [slot.tensor() for slot in FlatLayout(model, model.parameters()).slots]
         cluster.wait_broadcast(self.averaged, "the weights", grid and grid.ranks)
         peers = cluster.wait_new_peers(grid and grid.ranks)
-        self._workers = workers = _wait_workers(cluster, peers, model, optimizers, self._inform)
+        self.averager = averager = _wait_averager(cluster, peers, model, optimizers)
+        self.rounds = RestingRounds(averager)
+        averager.communicator.use(self.rounds)
         self.link_share = LinkShare(cluster, peers, grid.row.size() if grid else 1)
         self._is_link_faster = False
         # ZeRO copies its master weights to the model within the step.
@@ -88,29 +113,27 @@ class Engine:
             lambda: [read_buffer(*place) for _, _, place in self._buffers], cluster.leaders
         )
 
-        workers.hook_into_optimizers(
+        self._hooks = OptimizerHooks(
+            optimizers,
             self._before_step,
             self._after_step,
+            averager.write_monitor,
             expects_backward=lambda: any(each.expects_pass for each in reductions),
         )
-        self.context = workers.context
-        # Lockstep reports a silent rank, and a program may pause for any time.
-        self.context.peer_stats.stall_detector.mute()
-        self._stepped = threading.Condition()
-        self._stepped_s = time.perf_counter()
-        self.context.interval_callbacks.append(self._wait_while_idle)
-        workers.sync.wait_synchronized()
+        if isinstance(averager, NodeAverager):
+            averager.wait_synchronized()
+        self._inform(*averager.pop_notes())
         if cluster.rank == 0:
             self._inform(f"{VARIABLE}=unchanged leaves the optimizer as it is")
-        if workers.placement.is_decided:
-            self._inform(workers.placement.describe())
+        if averager.placement is None:
+            self._inform(averager.describe_place())
             self._say_first_line()
 
     def add_pass(self, status: Status) -> Status:
-        """Returns the `status` of a pass with what the engine has noticed."""
+        """Returns the `status` of a pass with what the averaging has noticed."""
         problem = status.problem
-        if self.context.lifecycle.failure or self.context.run_state.end:
-            problem = f"averaging has stopped ({self.context.lifecycle.failure or 'on request'})"
+        if failure := self.averager.lifecycle.failure:
+            problem = f"averaging has stopped ({failure})"
         is_faster = self._is_link_faster
         self._is_link_faster = False
         buffers = self._buffer_watch.add_pass() if self._buffers else []
@@ -118,6 +141,8 @@ class Engine:
 
     def share_buffers(self, statuses: Mapping[int, Status]) -> None:
         """Makes the wrappers broadcast the buffers in which the `statuses` differ."""
+        if not self._buffers:
+            return
         for index in sorted(self._buffer_watch.find_different(statuses)):
             reduction, name, place = self._buffers[index]
             if not reduction.different_buffers:
@@ -127,32 +152,12 @@ class Engine:
                 )
             reduction.different_buffers[name] = place
 
-    @property
-    def sent_bytes(self) -> int:
-        """The payload that this rank has sent in rounds."""
-        return self.context.group.bytes_sent
-
-    def on_round(self, callback: Callable[[], None]) -> None:
-        """Makes the communicator call `callback` whenever a mean has arrived."""
-
-        def on_interval(kind: str, begin_s: float, end_s: float) -> None:
-            if kind == "round":
-                callback()
-
-        self.context.interval_callbacks.append(on_interval)
-
-    def describe_rounds(self) -> tuple[str, float, float, float]:
-        """Returns the wire format, its bits per element, the staleness and the distance."""
-        controller = self.context.run_state.round_format.controller
-        bits = 32 * controller.size_ratio(controller.codec)
-        distance = math.hypot(*self.context.replica.recovery.drifts.copy().values())
-        return controller.wire, bits, self.context.counters.staleness.recent_steps, distance
-
-    def _inform(self, description: str) -> None:
-        if self._first_line:
-            self._first_line.append(description[0].upper() + description[1:])
-        else:
-            self._say(description)
+    def _inform(self, *descriptions: str) -> None:
+        for description in descriptions:
+            if self._first_line:
+                self._first_line.append(description[0].upper() + description[1:])
+            else:
+                self._say(description)
 
     def _say_first_line(self) -> None:
         if self._first_line:
@@ -162,43 +167,33 @@ class Engine:
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
         self._say_first_line()
-        self._resume_rounds(float("inf"))
-        self._workers.close()
+        self._hooks.remove()
+        self.rounds.resume(math.inf)
+        self.averager.close()
         # A GPU may still be merging from the buffers that are about to be freed.
-        self.context.replica.fences.wait_training_access()
+        self.averager.replica.fences.wait_training_access()
 
     def _before_step(self) -> None:
+        averager = self.averager
         # FSDP gives a parameter a new shard if the program moves its model.
         for name, parameter in self._shards.items():
             self._model._parameters[name] = local_tensor(parameter).detach()
-        if not self._workers.has_started:
+        if not averager.has_started:
             # If averaging began in the closure of a step, that step has run without hooks.
-            self._workers.write_monitor.accept()
-            self._workers.start()
-            self.context.counters.skip_step_duration()
-        self._workers.before_step()
+            averager.write_monitor.accept()
+        averager.before_step()
         if self._merges_early:
-            self._workers.sync.merge()
+            averager.replica.merge_and_defer()
 
     def _after_step(self, skipped: int) -> None:
-        self._workers.after_step(skipped)
-        if self._workers.placement.is_decided:
+        averager = self.averager
+        averager.after_step(skipped, self._hooks.is_in_use)
+        self._inform(*averager.pop_notes())
+        if averager.placement is not None and averager.placement.is_decided:
             self._say_first_line()
-        steps = self.context.counters.local_steps
-        self._is_link_faster |= self.link_share.add_step(steps, self.sent_bytes)
-        self._resume_rounds(time.perf_counter())
-
-    def _resume_rounds(self, now_s: float) -> None:
-        with self._stepped:
-            self._stepped_s = now_s
-            self._stepped.notify()
-
-    def _wait_while_idle(self, kind: str, begin_s: float, end_s: float) -> None:
-        """Blocks the communicator after a round while the program evaluates, or has finished."""
-        if kind == "round":
-            idle_s = max(IDLE_S, IDLE_STEPS * self.context.counters.step_s)
-            with self._stepped:
-                self._stepped.wait_for(lambda: end_s - self._stepped_s < idle_s)
+        steps = averager.counters.local_steps
+        self._is_link_faster |= self.link_share.add_step(steps, averager.group.bytes_sent)
+        self.rounds.resume(time.perf_counter())
 
 
 def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> Any:
@@ -232,7 +227,7 @@ def _unwrap_shards(model: Any) -> dict[str, Tensor]:
 
 @contextlib.contextmanager
 def unfrozen(reductions: Sequence[Reduction]) -> Iterator[None]:
-    """Makes the runtime include the parameters that the program has frozen only for now."""
+    """Makes the averager include the parameters that the program has frozen only for now."""
     frozen = [each for one in reductions for each in one.parameters if not each.requires_grad]
     try:
         for parameter in frozen:
@@ -244,7 +239,7 @@ def unfrozen(reductions: Sequence[Reduction]) -> Iterator[None]:
 
 
 def find_unsupported(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> str:
-    """Returns why an engine would refuse these arguments, or ""."""
+    """Returns why the averager would refuse these arguments, or ""."""
     if len({each.grid for each in reductions}) > 1:
         return "the program trains a sharded model along with a DDP wrapper"
     model = _combine(reductions, optimizers)
@@ -269,27 +264,36 @@ def _find_unsupported_shards(model: Any, optimizers: Sequence[Optimizer]) -> str
     return ""
 
 
-def _wait_workers(
-    cluster: Cluster,
-    peers: Peers,
-    model: nn.Module,
-    optimizers: Sequence[Optimizer],
-    inform: Callable[[str], None],
-) -> RankWorkers:
+def _wait_averager(
+    cluster: Cluster, peers: Peers, model: nn.Module, optimizers: Sequence[Optimizer]
+) -> Averager:
+    """Connects the rounds, and returns the averager of this rank or of its node. Collective."""
+    options = RoundOptions()
     has_one_build = len({contact.gloo_build for contact in peers.contacts}) == 1
-    allows_gloo = AveragingConfig().transport != "zeromq"  # which LASGD_TRANSPORT may demand
+    allows_gloo = options.transport != "zeromq"  # which LASGD_TRANSPORT may demand
     vote = cluster.is_fast and has_one_build and allows_gloo
     uses_gloo = all(cluster.wait_gathered("the transport", vote, bool))
     connect = GlooTransport if uses_gloo else lambda peers, _: ZmqTransport(peers)
-    # A rank may pause for any time, as under DDP. The watchdog detects a lost rank.
-    config = AveragingConfig(transport=connect, lighthouse=None, start_timeout_s=MAX_TIMEOUT_S)
-    role = Role(model)
-    node_sizes = dict.fromkeys(range(peers.world_size), 1)
-    if len(cluster.nodes) < peers.world_size:
-        node_sizes = {node[0]: len(node) for node in cluster.nodes}
-        role = wait_node_role(model, model, cluster.node_group, peers, config)
-    group = role.wait_group(config, lambda: RankGroup.from_transport(connect(peers, MAX_TIMEOUT_S)))
-    arguments = RunArguments(
-        optimizers=optimizers, config=config, warn=report, inform=inform, node_sizes=node_sizes
+    # A rank may pause for any time, as under DDP. `Lockstep` detects a lost rank.
+    timeout_s = MAX_TIMEOUT_S
+    if len(cluster.nodes) >= peers.world_size:
+        group = RankGroup.from_transport(connect(peers, timeout_s))
+        rule = RuleOptions(low_precision=wait_precisions(optimizers, group, timeout_s))
+        return Averager(model, optimizers, group, options, rule=rule, warn=report)
+
+    node = MultiGpuNode(model, cluster.node_group, peers, timeout_s)
+    group = node.wait_static_group(connect, timeout_s)
+    own = None if node.local_rank else wait_precisions(optimizers, group, timeout_s)
+    # As under DDP, a node counts by its number of ranks.
+    largest = max(map(len, cluster.nodes))
+    weights = {ranks[0]: len(ranks) / largest for ranks in cluster.nodes}
+    return NodeAverager(
+        node,
+        optimizers,
+        group,
+        options,
+        layout=FlatLayout(member_module(node)),
+        create_run_state=functools.partial(RunState, weights=weights),
+        rule=RuleOptions(low_precision=node.wait_first("precisions", own)),
+        warn=report,
     )
-    return wait_workers(arguments, role, group)

@@ -1,6 +1,7 @@
 """Switches all ranks between exact DDP and averaging, at the same pass.
 
-choice.py has the states, and this module performs their transitions. A process has one coordinator
+decision.py has the states, and this module performs their transitions. A process has one
+coordinator
 for all its wrappers, because they share the link.
 """
 
@@ -17,26 +18,32 @@ from zlib import crc32
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.averaging.averager import CAPTURED_STEP
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.ddp.checks import optimizers
-from lasgd.ddp.checks.call_order import CallLog
-from lasgd.ddp.checks.lockstep import LEAD, Collator, Lockstep, Status
+from lasgd.ddp.checks.lockstep import (
+    LEAD,
+    CallLog,
+    Collator,
+    IterationTimes,
+    Kind,
+    Lockstep,
+    Status,
+)
 from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.checks.unaveraged import sampled_checksum
 from lasgd.ddp.checks.unlike_data import GradientComparison
-from lasgd.ddp.choice.background import Engine, find_unsupported, unfrozen
+from lasgd.ddp.choice.background import BackgroundAveraging, find_unsupported, unfrozen
+from lasgd.ddp.choice.decision import MIN_SHARE, Choice, Event, IterationTimer, State
 from lasgd.ddp.choice.equalizing import wait_first_state, wait_mean
 from lasgd.ddp.choice.reduction import Reduction
-from lasgd.ddp.choice.states import MIN_SHARE, Choice, Event, State
-from lasgd.ddp.choice.timing import IterationTimer, IterationTimes, Kind
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.first_replica import save_first_replica
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count, Seconds
-from lasgd.runtime.workers import CAPTURED_STEP
 from lasgd.system.devices import is_capturing
 from lasgd.system.user_input import read_variable
 
@@ -74,7 +81,7 @@ _EQUALIZED = "from the mean weights, with the first machine's optimizer state"
 
 
 class Coordinator:
-    """Owns the connections, the choice and the engine. Only the training thread calls it."""
+    """Owns the connections, the choice and the averaging. Only the training thread calls it."""
 
     def __init__(self, cluster: Cluster, timeout_s: float | None):
         self.cluster = cluster
@@ -97,7 +104,7 @@ class Coordinator:
         self._has_new_pass = False
         self._has_explained = False
         self._reductions: list[Reduction] = []  # the wrappers of the current training
-        self._engine: Engine | None = None
+        self.background: BackgroundAveraging | None = None
         self._optimizers = OptimizerWatch(lambda: self._parameters, self._on_step, self.calls)
         self._recorder: Any = None
 
@@ -130,7 +137,7 @@ class Coordinator:
             self._reductions = [each for each in self._reductions if each is not reduction]
         # The garbage collector may also call this on one of the threads that would be joined.
         if not self._reductions and not threading.current_thread().name.startswith("lasgd"):
-            self._stop_engine()
+            self._stop_averaging()
             self._optimizers.release()
             self.gradients = None
 
@@ -141,7 +148,7 @@ class Coordinator:
     def allow_capture(self) -> None:
         """Makes the run exact. Raises ConfigurationError if it has been averaged already."""
         # Replicas cannot be made equal during a capture, which only records operations.
-        if self._engine or self._choice.fallbacks:
+        if self.background or self._choice.fallbacks:
             raise ConfigurationError(f"rank {self.cluster.rank}: {CAPTURED_STEP}")
         self._move(Event.NEVER, "the program captures its training step in a CUDA graph")
 
@@ -196,7 +203,7 @@ class Coordinator:
             return
 
         # While they are exact, the ranks wait for each other in the all-reduce anyway.
-        lead = LEAD if self._engine else timer.wrapper_count
+        lead = LEAD if self.background else timer.wrapper_count
         if self._passes <= FIRST_PASSES:
             lead = 0
         self._lockstep.send(self._status(times, reduction))
@@ -214,9 +221,9 @@ class Coordinator:
         """Returns the times of the iterations that are known by now, and begins the next."""
         times = timer.end_iteration(self._kind)
         self.monitor.totals.waited_s += sum(each.wait_s for each in times)
-        if self._engine:
+        if self.background:
             self.monitor.add_saving(self._choice.wait_s, self._cost_s)
-        self._kind = "averaged" if self._engine else "exact"
+        self._kind = "averaged" if self.background else "exact"
         return times
 
     def _on_step(self, steps: int) -> None:
@@ -227,7 +234,7 @@ class Coordinator:
             self._has_new_pass = False
             self.monitor.add_step()
             if self.gradients:
-                self.gradients.add_step(self._engine is not None)
+                self.gradients.add_step(self.background is not None)
         elif steps == BYPASSED_STEPS and not self._passes:
             self._say(BYPASSED)
 
@@ -237,11 +244,11 @@ class Coordinator:
             status = status._replace(resumed=None)
         if self.gradients:
             status = status._replace(signs=self.gradients.pop())
-        if self._engine and reduction.grid:  # its adapter may find an obstacle at any time
+        if self.background and reduction.grid:  # its adapter may find an obstacle at any time
             status = status._replace(problem=status.problem or reduction.find_obstacle())
         if self._norms:
             status = status._replace(projections=self._norms.pop())
-        return self._engine.add_pass(status) if self._engine else status
+        return self.background.add_pass(status) if self.background else status
 
     def _add_times(self, statuses: Mapping[int, Status]) -> None:
         for times in self._times.add({rank: each.times for rank, each in statuses.items()}):
@@ -250,7 +257,7 @@ class Coordinator:
                 self.monitor.add_times(times)
 
     def _wait_flushed(self, timeout_s: float | None = None) -> None:
-        """Waits for all statuses so far, of which only the times concern a new engine."""
+        """Waits for all statuses so far, of which only the times concern a new averaging."""
         for statuses in self._lockstep.wait_compared(0, timeout_s):
             self._add_times(statuses)
 
@@ -260,14 +267,14 @@ class Coordinator:
             self._say(OTHER_RATES)
         if any(status.has_changed for status in statuses.values()):
             self._move(Event.CHANGE)
-        if self._engine:
+        if self.background:
             problem = max(status.problem for status in statuses.values())
             problem = problem or optimizers.find_skipped(statuses)
             if problem:
                 self._move(Event.OBSTACLE, problem)
             else:
-                self._engine.share_buffers(statuses)
-        if self._engine and any(status.is_link_faster for status in statuses.values()):
+                self.background.share_buffers(statuses)
+        if self.background and any(status.is_link_faster for status in statuses.values()):
             self._wait_link_measured(reduction)
         if self._norms:
             self._norms.compare(statuses)
@@ -275,12 +282,12 @@ class Coordinator:
             self._compare_gradients(self.gradients, statuses, reduction.mode)
 
     def _wait_link_measured(self, reduction: Reduction) -> None:
-        assert self._engine is not None
+        assert self.background is not None
         before_s = self.cluster.cost.duration_s(reduction.gradient_bytes)
         # The rounds compete with this measurement, so a lower result says nothing about the link.
         measured = reduction.handshake.wait_cost()
         self.cluster.cost = max(self.cluster.cost, measured, key=lambda cost: cost.bytes_per_s)
-        self._engine.link_share.update()
+        self.background.link_share.update()
         self._choice.wait_s *= self.cluster.cost.duration_s(reduction.gradient_bytes) / before_s
         is_useless = self._choice.wait_s < MIN_SHARE / 2 * self.monitor.totals.step_s
         if reduction.mode == "auto" and all(self.cluster.wait_gathered("a vote", is_useless, bool)):
@@ -290,7 +297,7 @@ class Coordinator:
         self, gradients: GradientComparison, statuses: Mapping[int, Status], mode: str
     ) -> None:
         gradients.compare(statuses)
-        if not self._engine:
+        if not self.background:
             if gradients.is_unlike:
                 self._say(UNLIKE_DATA)
             elif gradients.alike_windows >= ALIKE_WINDOWS * self._choice.fallbacks:
@@ -312,7 +319,7 @@ class Coordinator:
     def _move(self, event: Event, reason: str = "") -> None:
         """Changes the state, and ends the averaging if the new state has none."""
         self._choice.move(event)
-        if reason and self._engine:
+        if reason and self.background:
             self._say(f"continuing as exact {self.monitor.baseline} {_EQUALIZED}, because {reason}")
         elif reason and not self._choice.fallbacks:  # a fallback has given its reason already
             self._say_exact(reason)
@@ -321,7 +328,7 @@ class Coordinator:
             self._optimizers.unshare_rates()
             self._lockstep.allow_other_calls()
         if not self._choice.is_averaging:
-            self._stop_engine()
+            self._stop_averaging()
             if self._choice.state is not State.UNLIKE_DATA:
                 self.gradients = None
 
@@ -331,7 +338,7 @@ class Coordinator:
     def _wait_chosen(self, reduction: Reduction) -> None:
         is_forced = reduction.mode == "averaging"
         never = ""
-        if self._passes <= SETTLED_PASSES and not self._engine:
+        if self._passes <= SETTLED_PASSES and not self.background:
             never = reduction.find_obstacle()
             if self.cluster.is_one_machine and not is_forced:
                 never = never or "all ranks are on one machine"
@@ -351,14 +358,14 @@ class Coordinator:
             self._kind = "switch"
             with unfrozen(self._reductions):
                 self._wait_checked(reduction)
-        if self._passes == SETTLED_PASSES and not self._engine:
+        if self._passes == SETTLED_PASSES and not self.background:
             self._wait_settled(reduction, never)
-        elif self._choice.fallbacks and self._passes % COMPARED_PASSES == 0 and not self._engine:
+        elif self._choice.fallbacks and self._passes % COMPARED_PASSES == 0 and not self.background:
             self._wait_replicas_compared(reduction)
 
     def _wait_estimated(self, forward_s: float) -> None:
         """Estimates the all-reduces and the cost of averaging, at the first pass of a wrapper."""
-        if not self._engine:
+        if not self.background:
             self._wait_flushed()
             self._move(Event.FIRST_PASS)
         used = [each for each in self._reductions if each.first_forward_s is not None]
@@ -381,7 +388,7 @@ class Coordinator:
     def _wait_replicas_compared(self, reduction: Reduction) -> None:
         """Makes the weights equal if the ranks have loaded their own replicas. Collective."""
         # Exact DDP would keep them different. A program that asks for exact DDP or has its own hook
-        # may want that. Sharded models have a check of their own (shard_check.py).
+        # may want that. Sharded models have a check of their own (shard_copies.py).
         is_exempt = reduction.grid or reduction.find_obstacle() or not self.has_equal_replicas
         own = 0 if is_exempt else sampled_checksum(reduction.parameters)
         if len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1:
@@ -420,9 +427,12 @@ class Coordinator:
         self.has_scaler = check.has_scaler
         self._earlier_saved_s = self.monitor.totals.saved_s
         self._optimizers.begin_averaging(found)
-        self._engine = self.monitor.engine = Engine(self.cluster, trained, found, self._say, reason)
+        self.background = BackgroundAveraging(self.cluster, trained, found, self._say, reason)
+        self.monitor.averager = self.background.averager
         compared = [parameter for each in trained for parameter in each.compared]
-        self.gradients = GradientComparison(compared or self._engine.averaged, self.cluster.leaders)
+        self.gradients = GradientComparison(
+            compared or self.background.averaged, self.cluster.leaders
+        )
         leaders = self.cluster.leaders
         self._norms = NormRatios(leaders, is_leader=self.cluster.rank in leaders)
         self._lockstep.begin_averaging()
@@ -441,16 +451,16 @@ class Coordinator:
         for optimizer in self._optimizers.find_current(reduction.parameters):
             wait_first_state(optimizer, self.cluster, reduction.grid)
 
-    def _stop_engine(self) -> None:
-        engine, self._engine = self._engine, None
-        self.monitor.engine = self._norms = None
+    def _stop_averaging(self) -> None:
+        background, self.background = self.background, None
+        self.monitor.averager = self._norms = None
         self._optimizers.is_averaging = False
-        if engine:
+        if background:
             self._kind = "switch"
-            self.monitor.totals.sent_bytes += engine.sent_bytes
-            engine.close()
-            # Its parts refer to each other, and exact DDP or the next engine may need their memory.
-            del engine
+            self.monitor.totals.sent_bytes += background.averager.group.bytes_sent
+            background.close()
+            # Its parts refer to each other, and exact DDP or a new averager may need their memory.
+            del background
             gc.collect()
         for reduction in self._reductions:
             reduction.is_averaged = False

@@ -1,29 +1,20 @@
-"""What the coordinator knows about one model, and how a DDP wrapper reduces its gradients."""
+"""What the coordinator knows about one model, whichever library has wrapped it."""
 
 from __future__ import annotations
 
-import time
-import weakref
 from typing import Any
 
-import torch
-import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
-from torch.futures import Future
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.averaging.tensors.flat_layout import is_singular_vector
-from lasgd.ddp.checks.unaveraged import read_buffer
 from lasgd.ddp.ranks.handshake import Handshake
-from lasgd.system.devices import CPU, is_capturing
+from lasgd.system.devices import CPU
 from lasgd.system.torch_distributed import local_tensor
 
 ROUND_S = 0.002
 CPU_BYTES_PER_S = 500e6
 """Averaging is expected to add ROUND_S to a step, and to process a model on a CPU at this rate. The
-trial shows if it costs more (choice.py)."""
+trial shows if it costs more (decision.py)."""
 
 
 class Reduction:
@@ -77,129 +68,3 @@ class Reduction:
         self.expects_pass = False
         while self._handles:
             self._handles.pop().remove()
-
-
-class DdpReduction(Reduction):
-    """The hooks of one wrapper. They refer to the wrapper weakly, so that it can be freed.
-
-    No communication hook is registered until averaging begins, so the results are bit-identical to
-    those of plain DDP until then.
-    """
-
-    def __init__(self, wrapper: Any, mode: str, coordinator: Any, handshake: Handshake):
-        parameters = [each for each in wrapper._module_parameters if each.requires_grad]
-        super().__init__(mode, coordinator, handshake, wrapper.module, parameters)
-        tables = [each for each in self.module.modules() if getattr(each, "sparse", False) is True]
-        sparse = {parameter for table in tables for parameter in table.parameters()}
-        self.gradient_bytes = sum(each.nbytes for each in parameters if each not in sparse)
-        self.shares_buffers = vars(wrapper).get("forward_sync_buffers")
-        if self.shares_buffers is None:  # the attribute had another name before PyTorch 2.13
-            self.shares_buffers = wrapper.broadcast_buffers
-        self.wrapper = weakref.proxy(wrapper)
-        self._world = wrapper.process_group
-        self._group = self._world  # the process group of the current pass
-        hook = self._on_gradient
-        self._handles = [each.register_post_accumulate_grad_hook(hook) for each in parameters]
-        self._is_in_pass = False
-        self._has_hook = False
-        self._bucket_sums: list[Tensor] = []
-
-    @property
-    def node_group(self) -> Any:
-        """The process group of this node while the coordinator averages this wrapper, else None."""
-        return self.coordinator.cluster.node_group if self.is_averaged else None
-
-    def find_obstacle(self) -> str:
-        """Returns why this wrapper cannot be averaged, or ""."""
-        if obstacle := super().find_obstacle():
-            return obstacle
-        if self.wrapper._get_ddp_logging_data().get("comm_hook"):
-            return "the program has registered a communication hook"
-        if getattr(self.wrapper, "_use_python_reducer", False):
-            return "the all-reduce is compiled into the backward pass"
-        return ""
-
-    def find_buffers(self) -> dict[str, tuple[nn.Module, str]]:
-        """Returns the buffers that DDP broadcasts, except those that must fit a rank's weights."""
-        buffers = {}
-        for prefix, module in self.module.named_modules():
-            for key in module._buffers:
-                name = f"{prefix}.{key}".lstrip(".")
-                is_own = hasattr(module, "track_running_stats") or is_singular_vector(module, key)
-                is_shared = self.shares_buffers and name not in self.wrapper.parameters_to_ignore
-                if is_shared and not is_own:
-                    buffers[name] = module, key
-        return buffers
-
-    def begin_forward(self) -> Any:
-        """Returns the process group of this forward pass and of its backward pass.
-
-        It communicates only where DDP would, because one rank may run a forward pass alone.
-        """
-        wrapper = self.wrapper
-        if torch.is_grad_enabled() and is_capturing(self.device):
-            self.coordinator.allow_capture()
-            # Events that are recorded in a graph cannot be read, so this pass is not observed.
-            self.expects_pass = self._is_in_pass = False
-            return self._world
-        buffers = [read_buffer(*place).data for place in self.different_buffers.values()]
-        buffers = [buffer for buffer in buffers if buffer.numel()]
-        if self.node_group and buffers and wrapper.will_sync_module_buffers():
-            wrapper._distributed_broadcast_coalesced(buffers, wrapper.broadcast_bucket_size)
-        group = self.node_group or self._world
-        if not torch.is_grad_enabled():
-            return group
-        self._group = group
-        self._is_in_pass = False
-        if self._has_hook and wrapper.find_unused_parameters and not wrapper.static_graph:
-            # Such a reducer has an all-reduce of its own, for the parameters that were used.
-            wrapper.reducer._update_process_group(group)
-
-        self.expects_pass |= wrapper.require_backward_grad_sync
-        self.coordinator.begin_forward(self)
-        if self.first_forward_s is None and self.expects_pass:
-            self.first_forward_s = time.perf_counter()
-        return group
-
-    def _on_gradient(self, parameter: Tensor) -> None:
-        """Shows a gradient to the coordinator, before DDP sees it."""
-        coordinator = self.coordinator
-        if self.expects_pass:
-            self._wait_pass()
-        if not self._is_in_pass:
-            return
-        coordinator.timer.watch_backward()
-        if coordinator.gradients:
-            coordinator.gradients.add_gradient(parameter, parameter.grad)
-
-    def _wait_pass(self) -> None:
-        self.expects_pass = False
-        self._is_in_pass = True
-        self.coordinator.wait_pass(self, self.coordinator.timer)
-        # If averaging has just ended, this pass is still local, like its forward pass.
-        self._group = self.node_group or self._group
-        if self.node_group and not self._has_hook:
-            self._has_hook = True
-            dist._register_comm_hook(self.wrapper.reducer, self, DdpReduction._reduce)
-
-    def _reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
-        if self._group is not self._world:
-            self.has_drifted = True
-            if self.coordinator.has_scaler:
-                self._wait_overflow_shared(bucket)
-        elif self.has_drifted and bucket.is_last():  # all gradients have been computed
-            self.coordinator.wait_equalized(self)
-        if self._group.size() == 1:
-            return noop_hook(None, bucket)
-        with self.coordinator.timer.waiting():  # lasgd's backend completes the all-reduce here
-            return allreduce_hook(self._group, bucket)
-
-    def _wait_overflow_shared(self, bucket: dist.GradBucket) -> None:
-        """Makes a GradScaler skip the step on all ranks if any rank overflows, as under DDP."""
-        self._bucket_sums.append(bucket.buffer().sum(dtype=torch.float32))
-        if bucket.is_last():
-            zero_or_nan = torch.stack(self._bucket_sums).sum() * 0
-            self._bucket_sums.clear()
-            with self.coordinator.timer.waiting():
-                dist.all_reduce(zero_or_nan, group=self._world)
-            bucket.buffer().mul_(1 + zero_or_nan)

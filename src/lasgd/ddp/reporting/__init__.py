@@ -1,1 +1,1 @@
-"""TODO."""
+"""`monitor` collects and prints the statistics, and `recording` writes them to a run folder."""

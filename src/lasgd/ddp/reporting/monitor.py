@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
-from lasgd.ddp.choice.background import Engine
-from lasgd.ddp.choice.timing import IterationTimes
+from lasgd.averaging.averager import Averager
+from lasgd.ddp.checks.lockstep import IterationTimes
 from lasgd.errors import format_count
 from lasgd.system.output import format_duration, report
 
@@ -59,7 +59,7 @@ class Monitor:
     def __init__(self, nodes: Sequence[Sequence[int]], is_speaker: bool):
         """Only a process that `is_speaker` prints."""
         self.totals = DdpStats()
-        self.engine: Engine | None = None
+        self.averager: Averager | None = None
         self.is_sharded = False
         """Whether lasgd has sharded a model within each machine."""
         self.notes: list[str] = []
@@ -115,7 +115,7 @@ class Monitor:
         self._recent_s.append(now_s)
         totals = self.totals
         totals.steps += 1
-        totals.averaged_steps += self.engine is not None
+        totals.averaged_steps += self.averager is not None
         totals.elapsed_s = now_s - self._begin_s
         totals.step_s = (now_s - self._recent_s[0]) / (len(self._recent_s) - 1)
         if self._is_speaker and now_s - self._reported_s > REPORT_INTERVAL_S:
@@ -126,10 +126,10 @@ class Monitor:
         """Returns the current statistics, without communicating or synchronizing."""
         stats = replace(self.totals, ranks=self._ranks)
         state = f"exact {self.baseline}"
-        if engine := self.engine:
+        if averager := self.averager:
             stats.is_averaging = 1
-            wire, stats.wire_bits, stats.staleness_steps, stats.distance = engine.describe_rounds()
-            stats.sent_bytes += engine.sent_bytes
+            wire, stats.wire_bits, stats.staleness_steps, stats.distance, n_bytes = averager.stats()
+            stats.sent_bytes += n_bytes
             state = (
                 f"averaging in {wire} with a staleness of {stats.staleness_steps:.1f} steps, "
                 f"{stats.distance:.3g} from the mean, {stats.sent_bytes / 1e6:,.1f} MB sent"

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from typing import Any
 
-from lasgd.averaging.interface.rank_counters import RankCounters
 from lasgd.ddp.reporting.monitor import Monitor
-from lasgd.elastic.recording.recorder import ProgressRecorder
 from lasgd.errors import LasgdError
-from lasgd.records.folder.records import RunRecord, Status, environment, write_run
 from lasgd.records.folder.reuse import set_aside_earlier_run
+from lasgd.records.folder.run_info import RunRecord, Status, environment, write_run
 from lasgd.records.metrics_logger import MetricsLogger
+from lasgd.records.progress_recorder import ProgressRecorder
 from lasgd.records.trackers import TrackerSink, check_trackers
 from lasgd.system.user_input import split_choices, trim
 
@@ -31,8 +29,7 @@ class DdpRecorder(ProgressRecorder):
         self._has_warned = False
         self._logger: MetricsLogger | None = None
         settings = {"algorithm": "lasgd", "model": model, "axis": "steps"}
-        stats: Any = monitor.stats
-        logger = MetricsLogger(RankCounters(1), stats, int, self._warn_once)
+        logger = MetricsLogger(monitor.stats, self._warn_once)
         try:
             set_aside_earlier_run(self.folder)
             self.register(0, str(os.getpid()), settings)

@@ -19,7 +19,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.system.output import report
 
 if TYPE_CHECKING:
-    from lasgd.ddp.choice.reduction import DdpReduction
+    from lasgd.ddp.wrappers.gradient_hooks import DdpReduction
 
 EXACT_ARGUMENTS = (
     "delay_all_reduce_named_params",

@@ -156,8 +156,8 @@ class _ShardedModule:
                 state[name] = meshes.move_to_row(state[name], parameter)
 
     def _after_load(self, *_: Any) -> None:
-        # While the machines average, the runtime notices the write, and takes the first machine's.
-        if self.root is self and not self._grid.coordinator.monitor.engine:
+        # While the machines average, the averager notices the write, and takes the first machine's.
+        if self.root is self and not self._grid.coordinator.background:
             self._wait_first_machine()
 
     def _wait_first_machine(self) -> None:

@@ -13,13 +13,13 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.averaging.round_options import RoundOptions
 from lasgd.averaging.update_rule import families
 from lasgd.ddp.checks.norms import scale_returned_norms
 from lasgd.ddp.choice.coordinator import Coordinator
-from lasgd.ddp.choice.reduction import DdpReduction
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import Handshake
-from lasgd.elastic.state.config import AveragingConfig
+from lasgd.ddp.wrappers.gradient_hooks import DdpReduction
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.system.devices import is_out_of_memory
 from lasgd.system.output import report
@@ -51,7 +51,7 @@ def wait_connected(
     """
     # A misspelled variable is refused now, even if the run will stay exact.
     families.read_variable()
-    config = AveragingConfig(lighthouse=None)
+    config = RoundOptions()
     coordinator = _coordinators.get(dist.group.WORLD)
     if coordinator:
         coordinator.wait_wrapper()

@@ -4,7 +4,7 @@
     machine 0   shard 0        shard 1         a row is exact, on the program's own backend
     machine 1   shard 0        shard 1         a column is averaged, like the ranks of a DDP program
 
-See docs/design/0103-sharded-programs.md.
+See docs/explanation/sharding.md.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from lasgd.ddp.checks.own_shards import OwnShards
-from lasgd.ddp.checks.shard_check import ShardCheck
+from lasgd.ddp.checks.shard_copies import ShardCheck
 from lasgd.ddp.choice.coordinator import Coordinator
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.interception.first_replica import save_first_replica

@@ -2,8 +2,8 @@
 
 A checkpoint is one safetensors file with the leader's model and optimizers, the objects that the
 script has registered, and the progress of the run. A resumed run starts like a new one, except that
-all ranks begin with that state (docs/design/0075-one-checkpoint.md). ../run_files.py calls these
-modules:
+all ranks begin with that state (docs/explanation/elastic-state.md#checkpoints).
+../run_files.py calls these modules:
 
     file_format    splits state dicts into tensors and JSON, and writes and reads the files
     transfer       finds the newest checkpoint of all ranks, and sends it to ranks that lack it

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from torch import Tensor
 
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.elastic.checkpoint.file_format import Contents, write_checkpoint
 from lasgd.elastic.checkpoint.script_state import ScriptState
-from lasgd.elastic.loop.training_run import RankRuntime
-from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.loop.training_run import TrainingRun
+from lasgd.elastic.monitoring.component import RunComponent
 from lasgd.errors import ConfigurationError
-from lasgd.runtime.lifecycle.component import RuntimeComponent
 from lasgd.system.devices import HostCopies
 
 FIRST_CHECKPOINT_S = 15.0
@@ -29,13 +29,13 @@ WRITE_TIMEOUT_S = 600.0
 """How long the end of a run waits for a checkpoint to reach the disk."""
 
 
-class CheckpointSaver(RuntimeComponent):
+class CheckpointSaver(RunComponent):
     """Saves checkpoints between the iterations of the training loop, and at its end."""
 
     def __init__(
         self,
         folder: Path,
-        runtime: RankRuntime,
+        runtime: TrainingRun,
         state: ScriptState,
         leads_folder: Callable[[], bool],
         warn: Callable[[str], None],
@@ -134,11 +134,7 @@ class CheckpointSaver(RuntimeComponent):
             tensors[name] = copies.add(tensor)
 
         states = state.encode(add_tensor)
-        samples, position = runtime.loop.position()
-        if runtime.algorithm.averages_gradients:
-            # The ranks report a step with the next one, but the model has their gradients already.
-            reported = self._progress.membership.samples_by_rank.get(runtime.rank, 0)
-            samples += (runtime.counters.samples - reported) * self._progress.world_size
+        samples, position = runtime.position()
         contents = Contents(
             samples=samples,
             elapsed_s=self._progress.elapsed_s,

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from lasgd.elastic.checkpoint.file_format import AddTensor, Checkpoint, Contents, encode_state
-from lasgd.elastic.loop.plan import RunPlan
+from lasgd.elastic.loop.run_plan import RunPlan
 from lasgd.errors import ConfigurationError, escape_controls
 
 _IMPLEMENTATION_OPTIONS = ("foreach", "fused", "capturable")

@@ -10,12 +10,12 @@ import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, TypedDict, TypeVar
 
-from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.elastic.data.sampler import ElasticSampler, RepeatedLoader, find_sampler
 from lasgd.elastic.data.shared_samples import DataPosition, SharedData
-from lasgd.elastic.state.end_plan import EndReason
-from lasgd.elastic.state.ranges import count
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.ranges import count
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count
 

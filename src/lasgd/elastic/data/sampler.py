@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, DistributedSampler
 
-from lasgd.elastic.state.ranges import Ranges, count, split
+from lasgd.elastic.progress.ranges import Ranges, count, split
 from lasgd.errors import ConfigurationError, DataError
 from lasgd.system.torch_distributed import has_default_group
 

@@ -16,11 +16,11 @@ from typing import Any, NamedTuple, TypedDict
 
 from torch.utils.data import DataLoader
 
-from lasgd.averaging.interface.rank_counters import RankCounters
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.elastic.data.sampler import ElasticSampler, batch_size_of, set_epoch
-from lasgd.elastic.state.ranges import Ranges, count, covered_prefix, split, subtract, union
-from lasgd.elastic.state.schedule import SamplerReport, SampleSchedule, check_datasets
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.ranges import Ranges, count, covered_prefix, split, subtract, union
+from lasgd.elastic.progress.schedule import SamplerReport, SampleSchedule, check_datasets
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, DataError, format_count
 from lasgd.network.messaging.protocol import Count
 
@@ -44,7 +44,7 @@ class SampleCursor:
     3. A report that misses the latest step only delays its effect until the next round.
 
     A reservation is an estimate, and `draw` does not stop at its end. To make it binding, a rank
-    would have to wait for a late round (docs/design/0023-sample-schedule.md).
+    would have to wait for a late round (docs/explanation/elastic-state.md#the-sample-schedule).
     """
 
     def __init__(

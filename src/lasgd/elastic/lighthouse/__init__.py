@@ -1,18 +1,15 @@
-"""Rendezvous and membership: which ranks take part in a run, and what happens when one is lost.
+"""Decides which ranks take part in an elastic run, and what happens when one is lost.
 
-A *generation* is a fixed set of members with its own transport. A static run has one generation. In
-an elastic run, a server called the *lighthouse* forms a new generation whenever a rank joins or is
-lost.
+A *generation* is a fixed set of members with its own transport. A server called the *lighthouse*
+forms a new generation whenever a rank joins or is lost.
 
 Read the modules in this order:
 
-    group                 `RankGroup`, and the `Rendezvous` interface that supplies its transports
-    lighthouse_client     the rank's side of an elastic run
+    client                the rank's side of an elastic run
     membership_service    the lighthouse's side of an elastic run
     process_table         the lighthouse's records of the processes and their heartbeats
     membership_messages   the requests and replies between the ranks and the lighthouse
     eviction              how long a rank may be silent, and how it knows that it is still a member
-    torchrun              how the ranks of a static run find each other
 
 This is what happens when rank 2 of the members (0, 1, 2) is lost:
 
@@ -27,7 +24,7 @@ This is what happens when rank 2 of the members (0, 1, 2) is lost:
 5. `LighthouseRendezvous._connect` creates a transport between them. If that fails, they return to
    step 3.
 6. The members compare their run states and resume averaging. That is the job of
-   `lasgd.runtime.membership`.
+   elastic/membership.
 
 A join differs only in steps 1 and 2. The new rank sends `next_generation`, the replies to the
 members' heartbeats say that a change is requested, and the members finish their round before they

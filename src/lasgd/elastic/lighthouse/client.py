@@ -26,10 +26,10 @@ from lasgd.network.messaging.protocol import PROTOCOL_VERSION, check_protocol, e
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.store_client import SharedStore, StoreClient
 from lasgd.network.rendezvous.group import Rendezvous
-from lasgd.network.rendezvous.rank_state_file import is_run_over
 from lasgd.network.transport.base import Transport, TransportFactory
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.selection import create_messenger
+from lasgd.system.launcher_protocol import is_run_over
 
 HEARTBEAT_INTERVAL_S = 0.2
 """The interval between heartbeats. On slow links it grows with the messenger's keepalive interval,

@@ -1,11 +1,12 @@
-"""Hooks on the user's optimizers.
+"""One rank's run of `attach`.
 
-step_hooks         detects the step boundaries, at which the algorithm runs
-override           substitutes the local hyperparameters during each step
-objectives         detects optimizers that follow several objectives, as in a GAN
-clipping           measures by how much clipping shortens the steps of SGD
-rare_gradients     estimates how often a parameter has a gradient
-schedule_free      passes corrections on to the state of a schedule-free optimizer
+training_run       owns the `Averager` and everything below; start here
+run_plan           the arguments, and what was decided at the start
+rounds             what `attach` adds to each round
+ending             from the last step to the final average
+mean_model         the latest mean, for evaluations
+leadership         which rank acts for the whole run
+role, node_roles   whether a rank is alone, or belongs to a multi-GPU node
 drift_correction   corrects the gradients if ranks have different data
-overwrite_probe    detects optimizers that would discard the averages
+usage_checks       finds habits from DDP that do harm when speeds differ
 """

@@ -29,15 +29,15 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.averaging.interface.rank_counters import RankRequestFlags
+from lasgd.averaging.interface.status import RankRequestFlags
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.optimizer.step_hooks import wrap_closure
 from lasgd.averaging.tensors.flat_layout import real_view
 from lasgd.averaging.tensors.fragment_views import FragmentViews
 from lasgd.averaging.update_rule.families import RMSPROP, Family, family_of
 from lasgd.averaging.update_rule.hyperparameters import first_momentum
-from lasgd.elastic.state.weighting import ShardWeighting
-from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.elastic.monitoring.component import RunComponent
+from lasgd.elastic.progress.weighting import ShardWeighting
 from lasgd.system import devices
 
 GAIN = 0.25
@@ -49,7 +49,7 @@ LR_DECAY = 0.9
 this factor per step."""
 
 
-class DriftCorrection(RuntimeComponent):
+class DriftCorrection(RunComponent):
     """Corrects the gradients of SGD and Adam-like optimizers.
 
     The control variate h takes as much memory as the optimizers' parameters. Only the communicator
@@ -78,7 +78,7 @@ class DriftCorrection(RuntimeComponent):
             handle.remove()
         self._states = {}
 
-    def set_members(self, members: Sequence[int]) -> None:
+    def reset(self) -> None:
         """Resets the control variates, which no longer sum to zero once a rank is lost."""
         with self._replica.fences.side_stream():
             # The list is a copy, because the training thread may add entries meanwhile.

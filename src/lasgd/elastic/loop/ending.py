@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import time
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import cast
 
 from torch import Tensor
 
-from lasgd.averaging.interface.rank_counters import RankRequestFlags
-from lasgd.averaging.interface.status import is_requested
-from lasgd.averaging.state.lifecycle import LifecyclePhase
+from lasgd.averaging.agreement.lifecycle import LifecyclePhase
+from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.averaging.averager import Averager
+from lasgd.averaging.interface.status import RankRequestFlags, is_requested
+from lasgd.elastic.loop.run_plan import RunPlan
 from lasgd.elastic.membership.final_rounds import wait_equal_buffers, wait_late_writes
-from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.monitoring.component import RunComponent
+from lasgd.elastic.monitoring.stats import RankStatusHistory
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, InternalError
-from lasgd.runtime.workers import RankWorkers
 from lasgd.system.timeouts import POLL_INTERVAL_S
 
 WARN_AFTER_IDLE_STEPS = 10
@@ -28,18 +32,26 @@ LOOP_ADVICE = (
 class RunEnding:
     """Finishes the run on one rank. Only the training thread calls its methods."""
 
-    def __init__(self, workers: RankWorkers):
+    def __init__(
+        self,
+        plan: RunPlan,
+        averager: Averager,
+        peer_stats: RankStatusHistory,
+        components: Sequence[RunComponent],
+    ):
+        """Keeps a reference to the `components`, which it finalizes after the final average."""
+        self._components = components
         self.has_finished = False
         """Whether the run has ended, and the model holds the final average if there is one."""
         self.has_warned_of_idling = False
-        self._plan = workers.plan
-        self._workers = workers
-        self._algorithm = workers.plan.algorithm
-        self._communicator = workers.communicator
-        self._loop_state = workers.sync.loop_state
-        self._lifecycle = workers.context.lifecycle
-        self._run_state = workers.context.run_state
-        self._replica = workers.context.replica
+        self._plan = plan
+        self._averager = averager
+        self._peer_stats = peer_stats
+        self._communicator = averager.communicator
+        self._loop_state = cast(SharedRunState, averager.loop_state)
+        self._lifecycle = averager.lifecycle
+        self._run_state = cast(SharedRunState, averager.run_state)
+        self._replica = averager.replica
         self._counters = self._replica.counters
 
     def wait_finished(self) -> None:
@@ -51,8 +63,7 @@ class RunEnding:
             raise ConfigurationError(
                 f"training can end only between start and close; this averaging is {phase.value}"
             )
-        self._workers.sync.wait_loop_ended()
-        self._hand_over_model()
+        self._plan.role.wait_loop_ended()
         self._end_local_steps()
 
         begin_s = time.perf_counter()
@@ -64,7 +75,7 @@ class RunEnding:
         self._counters.add_wait(max(0.0, end_s - begin_s))
 
         if self._run_state.end is not EndReason.DEPARTED:
-            for component in self._workers.components:
+            for component in self._components:
                 component.wait_finalized()
         self._warn_of_unused_budget()
 
@@ -78,41 +89,17 @@ class RunEnding:
                 stacklevel=2,
             )
 
-    def _hand_over_model(self) -> None:
-        """Hands the model over to the communicator, so that rounds include the last local steps."""
-        averages_in_background = self._algorithm.communicate and not self._algorithm.uses_p2p
-        if averages_in_background:
-            self._workers.write_monitor.undo_initial_writes()  # if the rank has taken no step
-            self._workers.write_monitor.check()
-            self._replica.final.release()
-        self._communicator.has_loop_ended.set()
-
     def _end_local_steps(self) -> None:
-        """Tells the other ranks that this rank takes no more steps."""
-        self._counters.record_loop_end()
-        # A rank that has never stepped must still take part in rounds.
-        for component in self._workers.components:
-            component.begin()
-        if self._algorithm.communicate is None or self._algorithm.uses_p2p:
-            self._run_compute_to_end()
+        """Hands the model over to the communicator, so that rounds include the last local steps."""
+        self._averager.write_monitor.undo_initial_writes()  # if the rank has taken no step
+        self._averager.write_monitor.check()
+        self._replica.final.release()
+        self._announce_last_step()
 
-    def _run_compute_to_end(self) -> None:
-        """Runs `compute` without gradients, because other ranks depend on its communication."""
-        steps = self._workers.steps
-        if not steps.has_ended and self._algorithm.averages_gradients:
-            raise ConfigurationError(
-                f"{self._lifecycle.where}: its loop has ended after {self._counters.samples:,} "
-                f"samples, but {self._algorithm.name} needs every rank in every step until the run "
-                f"finishes. {LOOP_ADVICE}"
-            )
-        # If messages are sent in the background, no rank waits for `compute` until the run ends.
-        if self._algorithm.exchange is not None:
-            ended = self._communicator.ended
-            while self._run_state.end is None and not ended.wait(POLL_INTERVAL_S):
-                self._lifecycle.raise_failure()
-        while not steps.has_ended:
-            self._lifecycle.raise_failure()
-            steps.advance()
+    def _announce_last_step(self) -> None:
+        self._communicator.has_loop_ended.set()
+        self._counters.record_loop_end()
+        self._communicator.begin()  # a rank that has never stepped must take part in rounds too
 
     def _wait_communicator(self, warn_at_s: float) -> None:
         """Waits until the communicator has ended. Each of its rounds has a timeout."""
@@ -134,14 +121,14 @@ class RunEnding:
     def _wait_final_weights(self) -> None:
         replica = self._replica
         if self._run_state.has_final_average:
-            written = self._workers.write_monitor.copy_late_writes()
+            written = self._averager.write_monitor.copy_late_writes()
             replica.final.apply()
             self._wait_late_writes(written)
             self._wait_equal_buffers()
         elif self._plan.role.is_alone and replica.store.is_released and replica.is_healthy:
             # Without a final average, these are the rank's own weights with their last corrections.
             replica.final.apply()
-        self._workers.sync.wait_ended()
+        self._plan.role.wait_ended()
 
     def _wait_late_writes(self, written: Mapping[str, Tensor]) -> None:
         """Gives all ranks the tensors that the leader has `written` too late for the rounds."""
@@ -152,7 +139,7 @@ class RunEnding:
         layout = self._replica.layout
         kept: set[str] = set()
         # All ranks have the same last header. Without a report in it, none waits for a slow rank.
-        if is_requested(self._workers.context.peer_stats.headers.latest, RankRequestFlags.WRITES):
+        if is_requested(self._peer_stats.headers.latest, RankRequestFlags.WRITES):
             kept = wait_late_writes(plan.group, layout, written, plan.config.start_timeout_s)
         elif plan.group.rank == plan.group.members[0] or not writes.has_leader_written:
             # The final average had begun, so this counts like a write after the end of the run.
@@ -160,13 +147,11 @@ class RunEnding:
             for slot in layout.slots:
                 if slot.name in kept:
                     slot.values().detach().copy_(written[slot.name])
-        self._workers.write_monitor.warn_at_end(undone=sorted(written.keys() - kept))
+        self._averager.write_monitor.warn_at_end(undone=sorted(written.keys() - kept))
 
     def _wait_equal_buffers(self) -> None:
         plan = self._plan
-        if self._workers.ddp is not None:
-            self._workers.ddp.wait_equal_buffers()
-        elif plan.role.is_member:
+        if plan.role.is_member:
             has_stepped = self._counters.local_steps > 0
             layout = self._replica.layout
             model = plan.role.averaged

@@ -10,13 +10,14 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor, nn
 
-from lasgd.averaging.state.lifecycle import LifecyclePhase
+from lasgd.averaging.agreement.lifecycle import LifecyclePhase
+from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.averaging.averager import Averager
 from lasgd.averaging.tensors.flat_layout import memory_key
 from lasgd.averaging.update_rule.latest_mean import LatestMean
 from lasgd.elastic.loop.ending import RunEnding
-from lasgd.elastic.state.end_plan import EndReason
+from lasgd.elastic.loop.run_plan import RunPlan
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.runtime.workers import RankWorkers
 from lasgd.system.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 
 
@@ -27,16 +28,17 @@ class MeanModelProvider:
     later rounds must be able to update the tensors in place.
     """
 
-    def __init__(self, workers: RankWorkers, ending: RunEnding):
-        self._role = workers.plan.role
-        self._model = self._role.module
-        self._sync = workers.sync
-        self._poll = workers.poll
-        self._communicator = workers.communicator
-        self._write_monitor = workers.write_monitor
-        self._replica = workers.context.replica
-        self._run_state = workers.context.run_state
-        self._context = workers.context
+    def __init__(self, plan: RunPlan, averager: Averager, ending: RunEnding):
+        self.substitute_warning = ""
+        """What to say if the replica keeps no mean, and this rank's weights take its place."""
+        self._role = plan.role
+        self._model = plan.role.module
+        self._timeout_s = plan.timeout_s
+        self._averager = averager
+        self._communicator = averager.communicator
+        self._write_monitor = averager.write_monitor
+        self._replica = averager.replica
+        self._run_state = averager.run_state
         self._ending = ending
         # The script may ask for the mean when the run is over but its loop is not. It may then
         # change the model again, so the final average is kept until `restore_final_average`.
@@ -83,13 +85,13 @@ class MeanModelProvider:
     ) -> dict[str, Tensor]:
         """Returns a state dict of `model`, with the averaged tensors from `vector` if given."""
         state = self._replica.layout.state_dict(model, vector, copies_frozen)
-        self._sync.wait_mean_distributed(model, state, vector)
+        self._role.wait_mean_distributed(model, state, vector)
         return state
 
     def _wait_if_finished(self) -> bool:
         """Waits for the final average if the run is over. Returns whether the model holds it."""
-        is_open = self._context.lifecycle.phase is not LifecyclePhase.CLOSED
-        is_over = self._sync.loop_state.end is not None
+        is_open = self._averager.lifecycle.phase is not LifecyclePhase.CLOSED
+        is_over = self._averager.loop_state.end is not None
         if is_over and is_open and not self._ending.has_finished:
             if self._may_hold_other_weights():
                 return False
@@ -110,25 +112,20 @@ class MeanModelProvider:
 
     def _wait_vector(self) -> Tensor | None:
         """Returns the latest mean, (D,), or None if the local model is to be used instead."""
-        context = self._context
         if self._wait_if_finished():
             return None
         # Before the first step all replicas are equal, and a follower gets its leader's mean.
-        if not self._communicator.has_begun or not context.is_member:
+        if not self._communicator.has_begun or not self._averager.is_member:
             return None
         latest = self._replica.latest_mean
         if latest is None:
-            if not context.algorithm.averages_gradients:  # otherwise all replicas are equal
-                warnings.warn(
-                    f"{context.algorithm.name} keeps no mean of all replicas, so this rank's own "
-                    "weights take its place until the run has finished",
-                    stacklevel=5,
-                )
+            if self.substitute_warning:
+                warnings.warn(self.substitute_warning, stacklevel=5)
             return None
 
         begin_s = time.perf_counter()
         self._wait_first_cycle(latest)
-        context.counters.add_wait(time.perf_counter() - begin_s)
+        self._averager.counters.add_wait(time.perf_counter() - begin_s)
         vector = latest.values
         if vector.is_cpu:
             return vector
@@ -137,17 +134,17 @@ class MeanModelProvider:
 
     def _wait_first_cycle(self, latest: LatestMean) -> None:
         """Waits until every fragment has a mean, or the rounds have ended. Raises PeerError."""
-        context = self._context
-        idle_timer = NoProgressTimeout(context.timeout_s, self._run_state.round)
+        idle_timer = NoProgressTimeout(self._timeout_s, self._run_state.round)
         while not latest.is_complete:
             has_ended = self._communicator.ended.wait(POLL_INTERVAL_S)
-            self._poll()
+            self._averager.lifecycle.raise_failure()
+            self._replica.reader.serve()
             if has_ended:
                 return
             if idle_timer.has_expired(self._run_state.round):
                 raise PeerError(
-                    f"{context.lifecycle.where}: no fragment of a mean has arrived for "
-                    f"{context.timeout_s:g} s. Rounds begin when every rank has its first gradient"
+                    f"{self._averager.lifecycle.where}: no fragment of a mean has arrived for "
+                    f"{self._timeout_s:g} s. Rounds begin when every rank has its first gradient"
                 )
 
 

@@ -1,145 +1,196 @@
-"""Connects one rank's training loop to its background workers, from the start to `close`.
+"""One rank's run of `attach`, from the start to `close`.
 
-`RankRuntime` implements `Averaging`. `Leadership` decides which rank acts for the whole run.
+The script's `Averaging` owns a `TrainingRun`, which owns the `Averager`. It adds the budget, the
+data, the members and the end of the run.
 """
 
 from __future__ import annotations
 
 import atexit
 import functools
+import logging
 import os
 import sys
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, cast
 
 from torch.optim import Optimizer
 
-from lasgd.averaging.interface.rank_counters import IntervalCallback
-from lasgd.averaging.model.health import Health
-from lasgd.averaging.state.lifecycle import LifecyclePhase
+from lasgd.averaging.agreement.lifecycle import LifecyclePhase
+from lasgd.averaging.averager import Averager
+from lasgd.averaging.interface.status import Health, IntervalCallback, RankCounters
+from lasgd.averaging.optimizer.step_hooks import OptimizerHooks
+from lasgd.averaging.round_options import RuleOptions
 from lasgd.elastic.data.batch_iterator import Batch, BatchIterator, LoopPosition
 from lasgd.elastic.data.seeding import RunSeeds, reseed_after_resume
+from lasgd.elastic.data.shared_samples import SharedData
 from lasgd.elastic.loop.ending import RunEnding
+from lasgd.elastic.loop.leadership import Leadership
 from lasgd.elastic.loop.mean_model import MeanModelProvider
+from lasgd.elastic.loop.role import Role
+from lasgd.elastic.loop.rounds import ElasticRounds
+from lasgd.elastic.loop.run_plan import RunPlan
 from lasgd.elastic.loop.usage_checks import UsageChecks
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.membership.frozen_weights import FrozenWeightServer
+from lasgd.elastic.membership.initial_sync import sent_to_joining_ranks
+from lasgd.elastic.monitoring.component import RunComponent
+from lasgd.elastic.monitoring.stats import TrainingStats, stats
+from lasgd.elastic.monitoring.watchdogs import ParentWatchdog
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, PeerError
-from lasgd.network.rendezvous.group import RankGroup
-from lasgd.runtime.lifecycle.component import RuntimeComponent
-from lasgd.runtime.workers import RankWorkers
-from lasgd.system.timeouts import POLL_INTERVAL_S, NoProgressTimeout
+from lasgd.records.metrics_logger import MetricsLogger
+from lasgd.system.output import detail_level
+from lasgd.system.timeouts import POLL_INTERVAL_S, THREAD_TIMEOUT_S, NoProgressTimeout
 
 
-class Leadership:
-    """Decides which rank is the leader, which acts for the whole run. Any thread may use it.
-
-    The leader is the lowest member. All members have the same list of members, so no election is
-    needed. Only a rank that has lost contact or has left can have an outdated list, and the
-    lighthouse decides for that rank. See docs/design/0039-leader-and-exit-codes.md.
-    """
-
-    def __init__(self, group: RankGroup, run_state: SharedRunState, is_member: bool = True):
-        self.was_asked_at_end = False
-        """Whether the script has read `Averaging.is_leader` after training, and so does not depend
-        on rank 0."""
-        self._group = group
-        self._run_state = run_state
-        self._is_member = is_member
-
-    def is_leader(self) -> bool:
-        """Returns whether this rank is the leader of the run."""
-        group = self._group
-        rendezvous = group.rendezvous
-        if not self._is_member:
-            return False
-        is_first = not self.preceding_ranks()
-        are_members_final = rendezvous.is_complete or not group.is_elastic
-        if are_members_final or len(self._run_state.members) == 1:
-            return is_first and not rendezvous.has_other_leader
-        if not group.is_open:
-            return rendezvous.was_last_to_leave
-        return is_first and rendezvous.is_member(group.is_connected)
-
-    def answer_script(self) -> bool:
-        """Returns `is_leader()`, and remembers whether the script has asked after training."""
-        if self._run_state.end is not None:
-            self.was_asked_at_end = True
-        self._group.rendezvous.wait_membership_known()
-        return self.is_leader()
-
-    def preceding_ranks(self) -> Sequence[int]:
-        """Returns the live ranks that come before this rank in the order of leadership.
-
-        Checkpoints, records and trackers follow this order alone, so that they continue on a rank
-        that is cut off.
-        """
-        group = self._group
-        if not self._is_member:  # the node's leader represents this process, as `group.rank`
-            return [group.rank]
-        if group.is_joining and not group.rendezvous.has_model:
-            return range(group.rank)  # it does not know the members yet, so assumes all are alive
-        return [rank for rank in self._run_state.members if rank < group.rank]
+class _LoggerComponent(MetricsLogger, RunComponent):
+    """The logger, which starts and ends with the run."""
 
 
-_attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["RankRuntime"]]()
+_attached = weakref.WeakKeyDictionary[Optimizer, weakref.ref["TrainingRun"]]()
 """The runtime to which each optimizer was attached most recently."""
 
 
-class RankRuntime:
-    """Takes one rank's workers through the phases of a run, and calls them at each step.
+class TrainingRun:
+    """Takes one rank through the phases of a run, and calls its averager at each step.
 
     Only the training thread calls its methods, unless they say so. A script uses `Averaging`
     instead, because this class is not stable.
     """
 
-    def __init__(self, workers: RankWorkers):
-        """Takes ownership of the `workers`, and hooks into the optimizers."""
-        plan = workers.plan
+    HOOKS = OptimizerHooks
+    ENDING = RunEnding
+
+    @staticmethod
+    def may_unfreeze(role: Role) -> bool:
+        """Returns whether the layout can grow. Raises ConfigurationError for an unsuitable role."""
+        return role.is_alone
+
+    def __init__(self, plan: RunPlan, batch_sizes: Mapping[int, int]):
+        """Takes ownership of the plan's group and role, and hooks into the optimizers. Collective.
+
+        `batch_sizes` has the samples per step of each initial member.
+        """
+        self.plan = plan
         self.role = plan.role
         self.group = plan.group
-        self.algorithm = plan.algorithm
         self.config = plan.config
+        self.model = plan.role.model
+        """The module that the training loop calls."""
         self.has_joined = False
         """Whether this rank has received its model from a run in progress."""
         self.close_reason: str | None = None
         """The reason why this rank left before the run finished, or None."""
+        self.components: list[RunComponent] = []
+        """Everything that is started, finalized and closed with the run, in that order."""
+        self._interval_callbacks: list[IntervalCallback] = []
 
-        self.workers = workers
-        self.context = context = workers.context
-        self.replica = context.replica
-        self.counters = context.counters
-        self.run_state = context.run_state
-        self.lifecycle = context.lifecycle
-        self.loop_state = workers.sync.loop_state
+        self.averager = averager = self._create_averager(
+            layout=plan.layout,
+            counters=RankCounters(plan.batch_size, plan.group.rank),
+            create_run_state=self._create_run_state,
+            rule=RuleOptions(
+                adapts_steps=plan.adapt_steps,
+                outer_momentum=plan.algorithm.outer_momentum,
+                low_precision=plan.low_precision,
+            ),
+            warn=plan.warn,
+        )
+        self.replica = averager.replica
+        self.counters = averager.counters
+        self.lifecycle = averager.lifecycle
+        self.communicator = averager.communicator
+        self.run_state = cast(SharedRunState, averager.run_state)
+        self.loop_state = cast(SharedRunState, averager.loop_state)
         """The progress of the run as the training loop sees it, equal on all ranks of a node."""
-        self.communicator = workers.communicator
-        self.metrics_logger = workers.metrics_logger
-        self._hooks = workers.hook_into_optimizers(self._before_step, self._after_step)
+        self._log_notes()
+
+        self._shared_data = self._create_shared_data(batch_sizes)
+        self._rounds = ElasticRounds(
+            plan, averager, self.run_state, self._shared_data, self._record_interval
+        )
+        self.communicator.use(self._rounds)
+        averager.timer.record_with(self._record_interval)
+        self.peer_stats = self._rounds.peer_stats
+        self._create_components()
+        self._hooks = self.HOOKS(
+            plan.optimizers, self._before_step, self._after_step, averager.write_monitor
+        )
 
         self.leadership = Leadership(plan.group, self.run_state, plan.role.is_member)
-        self.ending = RunEnding(workers)
-        self.mean = MeanModelProvider(workers, self.ending)
+        self.ending = self.ENDING(plan, averager, self.peer_stats, self.components)
+        self.mean = MeanModelProvider(plan, averager, self.ending)
         self.loop = BatchIterator(
             self.loop_state,
             self.counters,
             self._on_batch,
             self.wait_end,
-            context.shared_data,
+            self._shared_data,
             shard=lambda: self.role.data_shard(self.group, self.loop_state.members),
             on_idle=self.on_idle,
         )
-        self._checks = UsageChecks(plan, context, self.ensure_started)
+        self._checks = UsageChecks(plan, averager, self.peer_stats, self.ensure_started)
         self._seeds = RunSeeds(self.rank)
 
         self.error_at_start: BaseException | None = None
         """The exception that the script was handling when the run started."""
         self._register_with_process()
 
+    def _create_averager(self, **options: Any) -> Averager:
+        plan = self.plan
+        arguments = plan.optimizers, plan.group, plan.config
+        return plan.role.create_averager(*arguments, timeout_s=plan.timeout_s, **options)
+
+    def _create_run_state(self, world_size: int, **options: Any) -> SharedRunState:
+        plan = self.plan
+        is_by_shard = plan.weighting == "shard"
+        return SharedRunState(
+            world_size,
+            plan.samples,
+            seconds=plan.seconds,
+            weights_by_speed=plan.weights_ranks and not is_by_shard,
+            weights_by_shard=plan.weights_ranks and is_by_shard,
+            **options,
+        )
+
+    def _create_shared_data(self, batch_sizes: Mapping[int, int]) -> SharedData | None:
+        """Returns what divides the samples of an ElasticSampler, or None for fixed shards."""
+        return SharedData(
+            self.run_state,
+            self.counters,
+            batch_sizes,
+            split=self.role.batch_split,
+            has_begun=lambda: self.communicator.has_begun,
+        )
+
+    def _create_components(self) -> None:
+        plan = self.plan
+        leave = self.leave if self.group.is_elastic else None
+        self._parent = ParentWatchdog(self.counters, self.group.rank, leave)
+        self._weight_server: FrozenWeightServer | None = None
+        if self.group.rendezvous.messenger:
+            self._weight_server = FrozenWeightServer(
+                self.group,
+                self.role.averaged,
+                sent_to_joining_ranks(self.role.averaged, plan.layout),
+                self.replica.reader,
+                self.lifecycle,
+                self.peer_stats,
+                transfer_timeout_s=self.config.start_timeout_s,
+                close_timeout_s=plan.timeout_s,
+            )
+            self.components.append(self._weight_server)
+        if self._rounds.drift_correction is not None:
+            self.components.append(self._rounds.drift_correction)
+        # The next status header carries the loss to the other ranks, even if there is no sink.
+        self.metrics_logger = _LoggerComponent(self.stats, plan.warn, self.counters.record_loss)
+        self.components.append(self.metrics_logger)
+
     def _register_with_process(self) -> None:
         self._pid = os.getpid()
-        for optimizer in self.workers.optimizers:
+        for optimizer in self.plan.optimizers:
             _attached[optimizer] = weakref.ref(self)
         # Closing at exit notifies the other ranks, and joins threads that could abort a finalized
         # interpreter.
@@ -169,41 +220,77 @@ class RankRuntime:
         return self.communicator.end_agreed_s
 
     @property
+    def rounds(self) -> int:
+        """The averages in which this rank has taken part."""
+        return self.run_state.round
+
+    def position(self) -> tuple[int, LoopPosition]:
+        """Returns the samples that this rank's model has been trained on, and the loop's place."""
+        return self.loop.position()
+
+    def stats(self) -> TrainingStats:
+        """Returns the current statistics of the run and of all ranks. Thread-safe."""
+        group = self.group
+        return stats(group.rank, self.replica, self.run_state, self.peer_stats, group.links())
+
+    def log(self, numbers: dict[str, Any]) -> None:
+        """Implements `Averaging.log`."""
+        self.metrics_logger.log(numbers, self.run_state.samples, self.counters.elapsed_s)
+
+    def _log_notes(self) -> None:
+        for note in self.averager.pop_notes():
+            logging.getLogger("lasgd.hyperparameters").log(detail_level(), note)
+
+    @property
     def bytes_sent(self) -> int:
-        """The payload bytes that this rank has sent in collectives and point-to-point messages."""
-        if self.workers.p2p is None:
-            return self.group.bytes_sent
-        return self.group.bytes_sent + self.workers.p2p.bytes_sent
+        """The payload bytes that this rank has sent."""
+        return self.group.bytes_sent
 
     # Extensions
 
-    def add_component(self, component: RuntimeComponent, before: Any = None) -> None:
+    def add_component(self, component: RunComponent, before: Any = None) -> None:
         """Adds a component that starts and ends with the run, last or ahead of `before`."""
-        components = self.workers.components
+        components = self.components
         index = len(components) if before is None else components.index(before)
         components.insert(index, component)
 
     def on_record(self, callback: IntervalCallback) -> None:
         """Registers a callback that any thread calls for each timed step, wait or round."""
-        self.context.interval_callbacks.append(callback)
+        self._interval_callbacks.append(callback)
+
+    def _record_interval(self, kind: str, begin_s: float, end_s: float) -> None:
+        for callback in self._interval_callbacks:
+            callback(kind, begin_s, end_s)
 
     # Starting
 
     def start(self) -> None:
         """Starts the algorithm, the run's clock and the background threads."""
-        self.workers.start()
+        self.averager.start()
+        for component in self.components:
+            component.start()
         self.error_at_start = sys.exception()
 
     def ensure_started(self) -> None:
         """Calls `start` unless that has been done."""
-        if not self.workers.has_started:
+        if not self.averager.has_started:
             self.start()
+
+    def _serve_joining_ranks(self) -> None:
+        """Lets joining ranks fetch the frozen weights, which the script has loaded by now."""
+        if self._weight_server is not None:
+            self._weight_server.begin()
+
+    def _poll(self) -> None:
+        """Raises a background thread's failure, and copies any weights that a thread waits for."""
+        self.lifecycle.raise_failure()
+        self.replica.reader.serve()
 
     def wait_attached(self) -> None:
         """Waits until this rank holds the model with which it begins. Raises PeerError."""
         if self.group.is_joining:
             self.wait_joined(self.config.start_timeout_s)
-        self.workers.sync.wait_attached()
+        self.role.wait_attached()
 
     def wait_joined(self, timeout_s: float) -> None:
         """Waits until this joining rank holds the run's model.
@@ -215,7 +302,7 @@ class RankRuntime:
         self.start()
         self.communicator.begin()
         self._wait_healthy(timeout_s)
-        self.workers.write_monitor.continue_run()
+        self.averager.write_monitor.continue_run()
         self.has_joined = True
         self.counters.start_clock(time.perf_counter())
 
@@ -226,15 +313,15 @@ class RankRuntime:
         self.run_state.resume(round_, samples, elapsed_s)
         self.counters.continue_clock(elapsed_s)
         self.loop.resume(position)
-        self.workers.sync.wait_synchronized()
-        self.workers.write_monitor.continue_run()
+        self.role.wait_synchronized()
+        self.averager.write_monitor.continue_run()
         reseed_after_resume(samples)
 
     def _wait_healthy(self, timeout_s: float) -> None:
         idle_timer = NoProgressTimeout(timeout_s, self.run_state.round)
         while not self.replica.is_healthy:
             has_ended = self.communicator.ended.wait(POLL_INTERVAL_S)
-            self.workers.poll()
+            self._poll()
             # Only a merge makes the replica healthy. It is deferred while the communicator holds
             # the replica's lock, so it may take several attempts.
             self.replica.merge()
@@ -264,7 +351,7 @@ class RankRuntime:
         # A resumed run may repeat the end of an epoch before its first step, and must keep what
         # that writes. A joining rank repeats the ends of epochs that the others have completed.
         if not self.has_joined:
-            self.workers.write_monitor.undo_initial_writes()
+            self.averager.write_monitor.undo_initial_writes()
         return self._seeds.iterate(self.loop.epochs(n, self.run_state.budget.samples))
 
     def step_boundary(self) -> None:
@@ -272,13 +359,13 @@ class RankRuntime:
         if self.is_closed:
             return
         ran_no_hooks = self._hooks.boundary()
-        if ran_no_hooks and self.workers.override is not None:
-            self.workers.override.count_manual_step()
+        if ran_no_hooks and self.averager.override is not None:
+            self.averager.override.count_manual_step()
 
     def _on_batch(self, batch: Any) -> None:
         self.lifecycle.check_open()
         # Otherwise a loop that catches the errors of optimizer.step() would never end.
-        self.workers.poll()
+        self._poll()
         self._checks.observe(batch)
         self.ensure_started()
 
@@ -286,27 +373,31 @@ class RankRuntime:
         """Checks for errors and keeps the workers running while this rank has no samples."""
         self._on_batch(None)
         self.communicator.begin()
-        self.workers.sync.wait_synchronized()
-        for component in self.workers.components:
+        self.role.wait_synchronized()
+        for component in self.components:
             component.on_idle()
 
     def _before_step(self) -> None:
         if os.getpid() != self._pid:  # a forked worker inherits the hooks, but not the threads
             return
-        if not self.workers.has_started:
+        if not self.averager.has_started:
             self.start()
             self.counters.skip_step_duration()  # its forward and backward passes are over
-        self.workers.before_step()
+        self.averager.before_step()
+        self._serve_joining_ranks()
 
     def _after_step(self, skipped: int) -> None:
         """Runs the step boundary. `skipped` is the number of local steps that count no batch."""
         if os.getpid() != self._pid:
             return
-        self.lifecycle.raise_failure()
+        self._poll()
 
-        self.workers.after_step(skipped)
-        if self.context.shared_data is not None:
-            self.context.shared_data.step_done(skipped)
+        self.averager.after_step(skipped, self._hooks.is_in_use)
+        self._log_notes()
+        self._parent.step_done()
+        self._rounds.trained_parameters.step_done()
+        if self._shared_data is not None:
+            self._shared_data.step_done(skipped)
         self.mean.restore_final_average()
 
         self._checks.step_done()
@@ -320,7 +411,7 @@ class RankRuntime:
             raise ConfigurationError(
                 "only a rank of an elastic run can leave alone; stop() ends the run for all ranks"
             )
-        self.workers.sync.request_leave()
+        self.role.request_leave(self.counters)
         self.communicator.begin()
 
     def wait_end(self) -> None:
@@ -331,6 +422,7 @@ class RankRuntime:
         used.
         """
         self._hooks.end_step()
+        self._serve_joining_ranks()
         self.ending.wait_finished()
         self.mean.restore_final_average()
         if self.has_joined and not self.counters.local_steps and self.loop.is_in_past_epoch:
@@ -342,7 +434,7 @@ class RankRuntime:
         """Implements `Averaging.close`."""
         if self.is_closed or os.getpid() != self._pid:
             return
-        if reason is None and self.workers.has_started and not self.communicator.ended.is_set():
+        if reason is None and self.averager.has_started and not self.communicator.ended.is_set():
             reason = "its averaging was closed before the run finished"
         self.close_reason = reason
 
@@ -350,7 +442,12 @@ class RankRuntime:
         self._checks.close()
         self.loop.close()
         self._seeds.close()
-        self.workers.close(reason)
+        self._hooks.remove()
+        for component in self.components:
+            component.close()
+        self.averager.close(reason)
+        for component in self.components:
+            component.wait_closed(THREAD_TIMEOUT_S)
 
 
 def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:
@@ -373,7 +470,7 @@ def close_previous_runs(optimizers: Iterable[Optimizer]) -> None:
         earlier.close()
 
 
-def _close_at_exit(reference: weakref.ref[RankRuntime]) -> None:
+def _close_at_exit(reference: weakref.ref[TrainingRun]) -> None:
     runtime = reference()
     if runtime is None:
         return

@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.averaging.interface.rank_counters import RankCounters
-from lasgd.averaging.interface.status import RankMetricField, RankStatusField
+from lasgd.averaging.averager import Averager
+from lasgd.averaging.interface.status import RankCounters, RankMetricField, RankStatusField
 from lasgd.averaging.optimizer.step_hooks import CopySafeHook
-from lasgd.elastic.loop.plan import RunPlan
+from lasgd.elastic.loop.run_plan import RunPlan
+from lasgd.elastic.monitoring.stats import RankStatusHistory
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, format_ranks
-from lasgd.runtime.engine.rank_context import RankContext
 from lasgd.system.torch_distributed import count_default_collectives
 
 
@@ -60,19 +61,32 @@ COLLECTIVE_IN_LOOP = (
 class UsageChecks:
     """Runs all usage checks of one rank. Only the training thread calls its methods."""
 
-    def __init__(self, plan: RunPlan, context: RankContext, begin: Callable[[], None]):
+    def __init__(
+        self,
+        plan: RunPlan,
+        averager: Averager,
+        peer_stats: RankStatusHistory,
+        begin: Callable[[], None],
+    ):
         """`begin` is called at the first forward pass of a loop without `Averaging.batches`."""
-        self._context = context
-        self._counters = context.counters
+        self._plan = plan
+        self._lifecycle = averager.lifecycle
+        self._run_state = cast(SharedRunState, averager.run_state)
+        self._peer_stats = peer_stats
+        self._counters = averager.counters
         self._duplicates = DuplicateBatchDetector(plan.role.module, self._counters, begin)
         self._schedule = LocalScheduleCheck(plan.optimizers[0], self._mean_lr)
-        self._checks_speeds = plan.weighting is None and not plan.algorithm.is_synchronous
+        self._checks_speeds = plan.weighting is None
         # The ranks of a node take their steps together, so they may call collectives.
-        self._checks_collectives = plan.role.is_alone and not plan.algorithm.is_synchronous
+        self._checks_collectives = plan.role.is_alone
         self._collectives: int | None = None  # their count at the latest step of this loop
         self._has_collective = False  # before the latest step
         self._has_batch = False  # from `Averaging.batches`, since the latest step
         self._has_warned_of_collective = False
+
+    def assume_equal_steps(self) -> None:
+        """Skips the checks that concern only ranks with different numbers of steps."""
+        self._checks_speeds = self._checks_collectives = False
 
     def begin_loop(self) -> None:
         """Called when a loop over `Averaging.batches` begins. Collectives may precede it."""
@@ -85,7 +99,7 @@ class UsageChecks:
 
     def step_done(self) -> None:
         """Observes a local step."""
-        members, _, table = self._context.peer_stats.headers
+        members, _, table = self._peer_stats.headers
         self._duplicates.compare(members, table)
         self._schedule.step_done()
         if self._checks_collectives:
@@ -100,9 +114,9 @@ class UsageChecks:
     def _mean_lr(self, lr: float) -> float:
         """Reports this rank's learning rate, and returns the mean of all ranks' latest rates."""
         self._counters.record_lr(lr)
-        members, _, table = self._context.peer_stats.headers
+        members, _, table = self._peer_stats.headers
         rates = dict(zip(members, table[:, RankMetricField.LEARNING_RATE].tolist(), strict=True))
-        rates.pop(self._context.group.rank, None)
+        rates.pop(self._plan.group.rank, None)
         known = [lr, *filter(None, rates.values())]
         return sum(known) / len(known)
 
@@ -117,14 +131,14 @@ class UsageChecks:
         if not self._has_collective:
             return
         if is_within_loop:
-            raise ConfigurationError(f"{self._context.lifecycle.where}: {COLLECTIVE_IN_LOOP}")
+            raise ConfigurationError(f"{self._lifecycle.where}: {COLLECTIVE_IN_LOOP}")
         if not self._has_warned_of_collective:
             self._has_warned_of_collective = True
-            self._context.warn(COLLECTIVE_IN_LOOP)
+            self._plan.warn(COLLECTIVE_IN_LOOP)
 
     def _check_speeds(self, table: np.ndarray) -> None:
         """Warns once if ranks have their own data, and a fast rank's data counts much more."""
-        if self._context.run_state.sample_schedule is not None:
+        if self._run_state.sample_schedule is not None:
             self._checks_speeds = False
             return
         measured = table[table[:, RankStatusField.LOCAL_STEPS] >= OBSERVED_STEPS]
@@ -136,7 +150,7 @@ class UsageChecks:
         if speed_ratio <= MAX_SPEED_RATIO:
             return
         self._checks_speeds = False
-        self._context.warn(
+        self._plan.warn(
             f"the ranks do not share a lasgd.ElasticSampler, and one is "
             f"{speed_ratio:.1f} times as fast as another, so its data counts more. "
             'If they have different kinds of data, pass weighting="shard" to attach. Otherwise, '

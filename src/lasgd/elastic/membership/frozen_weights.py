@@ -22,12 +22,14 @@ from typing import NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lasgd.averaging.agreement.lifecycle import RunLifecycle
+from lasgd.averaging.communicator import BackgroundThread
 from lasgd.averaging.interface.status import RankStatusField
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
-from lasgd.averaging.state.lifecycle import RunLifecycle
 from lasgd.averaging.tensors.model_reader import ModelReader
 from lasgd.elastic.lighthouse.eviction import MAX_EVICTION_S
+from lasgd.elastic.monitoring.component import RunComponent
 from lasgd.elastic.monitoring.stats import RankStatusHistory
 from lasgd.errors import ConfigurationError, LasgdError, MalformedMessageError, PeerError
 from lasgd.network.messaging.message_stream import Message
@@ -37,7 +39,6 @@ from lasgd.network.rendezvous.broadcast import wait_broadcast, wait_resized
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.peers import POLL_INTERVAL_S, Peers
 from lasgd.network.transport.zeromq import ZmqTransport
-from lasgd.runtime.lifecycle.component import BackgroundComponent, RuntimeComponent
 
 CHANNEL = "frozen weights"
 
@@ -118,7 +119,7 @@ def _wait_responsive(messenger: Messenger, contacts: Mapping[int, Contact]) -> i
     raise PeerError(f"no member of the run has answered within {MAX_EVICTION_S:g} s")
 
 
-class FrozenWeightServer(BackgroundComponent):
+class FrozenWeightServer(BackgroundThread, RunComponent):
     """Answers `wait_frozen_weights` from the first step on, with one thread per joining rank."""
 
     def __init__(
@@ -201,7 +202,7 @@ def _connect(messenger: Messenger, request: TransferRequest) -> RankGroup:
     return RankGroup.from_transport(ZmqTransport(peers), request.ranks)
 
 
-class TrainedParameterMonitor(RuntimeComponent):
+class TrainedParameterMonitor:
     """Detects frozen parameters that an optimizer begins to train during a run."""
 
     def __init__(

@@ -32,7 +32,8 @@ from typing import NamedTuple
 
 import torch
 
-from lasgd.averaging.interface.rank_counters import RankRequestFlags
+from lasgd.averaging.agreement.round_plan import MAX_DEPARTURE_S
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.averaging.interface.requests import (
     AllReduceInput,
     AllReduceMean,
@@ -40,16 +41,13 @@ from lasgd.averaging.interface.requests import (
     FailedResponse,
     RoundPurpose,
 )
-from lasgd.averaging.interface.status import flags_by_rank
-from lasgd.averaging.model.health import Health
+from lasgd.averaging.interface.status import Health, RankRequestFlags, flags_by_rank
 from lasgd.averaging.model.replica import Replica
-from lasgd.averaging.state.round_plan import MAX_DEPARTURE_S
 from lasgd.elastic.lighthouse.membership_messages import MODEL_LOST_MESSAGE
 from lasgd.elastic.membership.final_rounds import FinalRounds, RoundFunction
-from lasgd.elastic.state.end_plan import EndReason
-from lasgd.elastic.state.members import MembershipTransition, MemberSyncState, plan_transition
-from lasgd.elastic.state.ranges import Ranges, count, union
-from lasgd.elastic.state.shared_state import RunStateDict, SharedRunState, check_run_state
+from lasgd.elastic.progress.members import MembershipTransition, MemberSyncState, plan_transition
+from lasgd.elastic.progress.ranges import Ranges, count, union
+from lasgd.elastic.progress.shared_state import RunStateDict, SharedRunState, check_run_state
 from lasgd.errors import MalformedMessageError, PeerError
 from lasgd.network.messaging.protocol import Count, decode, decode_all, encode, require
 from lasgd.network.rendezvous.group import RankGroup
@@ -174,8 +172,6 @@ class MembershipManager:
         run_state: SharedRunState,
         timeout_s: float,
         *,
-        on_members: Callable[[Sequence[int]], None] = lambda members: None,
-        on_layout: Callable[[], None] = lambda: None,
         find_unfrozen: Callable[[], list[str]] = list,
     ):
         """Creates the manager of one rank.
@@ -185,8 +181,6 @@ class MembershipManager:
             replica: This rank's model.
             run_state: The progress and schedule that all ranks share.
             timeout_s: The timeout for agreeing on unfrozen parameters.
-            on_members: Called with the new members after each change, before the next round.
-            on_layout: Called after the averaged parameters have changed.
             find_unfrozen: Returns the parameters that this rank wants to add to the layout.
         """
         self._group = group
@@ -194,8 +188,8 @@ class MembershipManager:
         self._replica = replica
         self._run_state = run_state
         self._timeout_s = timeout_s
-        self._on_members = on_members
-        self._on_layout = on_layout
+        self.changes = 0
+        """The completed membership changes, including those that have kept the same members."""
         self._find_unfrozen = find_unfrozen
         self._departure = Departure(replica, run_state)
         self._final_rounds = FinalRounds(group, replica, self.wait_reconfigured)
@@ -245,7 +239,6 @@ class MembershipManager:
         counters = self._replica.counters
         self._unfrozen = self._find_unfrozen()
         counters.request(RankRequestFlags.EXTEND, bool(self._unfrozen))
-        counters.request(RankRequestFlags.FULL_PRECISION, self._replica.store.lacks_mean)
         # Ranks hear from the lighthouse at different times. Acting on that directly would make
         # them leave the generation after different rounds.
         is_change_due = self._rendezvous.is_change_requested or self._departure.is_due
@@ -333,7 +326,7 @@ class MembershipManager:
         has_new_mean = any(report.lacks_mean or report.added != source.added for report in reports)
         some_lack_mean = transition.some_lack_mean or has_new_mean
         run_state.set_members(group.members, some_lack_mean, group.is_local)
-        self._on_members(group.members)
+        self.changes += 1
 
     def _own_report(self, final_offset: int) -> MemberReport:
         replica = self._replica
@@ -437,7 +430,6 @@ class MembershipManager:
         if added != self._replica.layout.added:
             self._replica.cycle.extend(added)
             self._departure.restart()
-            self._on_layout()
 
     # The end of the run
 

@@ -1,12 +1,7 @@
-"""Statistics, metrics logging, and checks that detect problems during a run.
+"""The statistics of a run of `attach`, and the checks that warn of its problems.
 
-What ranks report to each other travels in the status header of each round (averaging/interface/status.py).
-
-    stats            `Averaging.stats`, and how to add a field to it
-    metrics_logger   `Averaging.log`, and the thread that feeds the run folder and the trackers
-
-The checks are independent of each other:
-
-    watchdogs        a rank takes no local steps, or torchrun was killed
-    round_warnings   the link is too slow, a round is held up, or the ranks have unlike data
+stats            `Averaging.stats`, and how to add a field to it
+watchdogs        a rank takes no local steps, or torchrun was killed
+round_warnings   the link is too slow, a round is held up, or the ranks have unlike data
+component        the interface of what begins and ends with a run
 """

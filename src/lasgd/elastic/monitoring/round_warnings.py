@@ -8,7 +8,7 @@ speed of the fastest rank learn about
     speedup = N / (1 + x + x^2)       x = TRANSFERS_SCALE / T
 
 times as fast as that rank alone. The estimate only leads to advice, and never changes the training
-(docs/design/0056-thin-links.md).
+(docs/explanation/algorithms.md#links-that-are-too-slow).
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from collections.abc import Callable
 import numpy as np
 from torch import Tensor
 
+from lasgd.averaging.agreement.round_plan import RoundFormat
 from lasgd.averaging.interface.status import combined_speed
-from lasgd.averaging.model.health import PersistenceTest
+from lasgd.averaging.model.recovery import PersistenceTest
 from lasgd.averaging.model.replica import Replica
-from lasgd.averaging.state.round_plan import RoundFormat
 from lasgd.averaging.tensors.fragment_views import FragmentViews
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 
 TRANSFERS_SCALE = 0.3
 """The constant in the formula of `expected_speedup`, fitted to the losses of a small transformer on
@@ -146,7 +146,7 @@ class UnlikeDataWarning:
         self._next_step = 0
 
     def add(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
-        """Implements `ReplicaHooks.on_mean`."""
+        """Tests the correction of a round to which this rank has contributed."""
         steps = self._replica.counters.local_steps
         end = views.parameter_end
         with_parameters = [each for each in self._replica.fragments if each.size > each.buffer_size]

@@ -6,7 +6,7 @@ communication.
 To add a statistic, give `TrainingStats` or `RankStats` a field. It then appears in progress.jsonl,
 and in the trackers if it is a number. Compute it in `stats` or in `_rank_stats`, unless other ranks
 cannot derive its value. In that case, count it in `RankCounters` and add it to `SHARED_STATISTICS`,
-both in averaging/interface/rank_counters.py.
+both in averaging/interface/status.py.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from torch import Tensor
 
-from lasgd.averaging.interface.rank_counters import SHARED_STATISTICS
 from lasgd.averaging.interface.status import (
     HEADER_COLUMNS,
+    SHARED_STATISTICS,
     STATISTIC_COLUMNS,
     RankStatusField,
     full_row,
 )
 from lasgd.averaging.model.replica import Replica
 from lasgd.elastic.monitoring.watchdogs import StallDetector
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.network.messaging.messenger import LinkStatus
 
 WINDOW_S = 10.0

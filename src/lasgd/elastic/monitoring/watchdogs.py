@@ -13,9 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-from lasgd.averaging.interface.rank_counters import RankCounters, RankRequestFlags
-from lasgd.averaging.interface.status import RankStatusField
-from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.averaging.interface.status import RankCounters, RankRequestFlags, RankStatusField
 from lasgd.system.process_trees import is_parent_alive
 
 MIN_STALL_S = 60.0
@@ -56,10 +54,6 @@ class StallDetector:
         self._last_steps: dict[int, tuple[float, float]] = {}  # by rank: the count, and since when
         self._reported: set[str] = set()
 
-    def mute(self) -> None:
-        """Stops the reports. Call it before the first round."""
-        self._warn = lambda message: None
-
     def update(self, members: Sequence[int], table: np.ndarray, now_s: float) -> None:
         """Checks the step counts in the status `table` of a round that ended at `now_s`."""
         stalled = set()
@@ -90,7 +84,7 @@ class StallDetector:
             self._warn(message)
 
 
-class ParentWatchdog(RuntimeComponent):
+class ParentWatchdog:
     """Stops the run if the torchrun process that launched this rank has died.
 
     If torchrun is killed with SIGKILL, its ranks would otherwise keep running as orphans.

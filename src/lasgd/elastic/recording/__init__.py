@@ -1,5 +1,4 @@
-"""Records a run in a run folder and in experiment trackers.
+"""Records a run of `attach`. The file formats are in records/folder.
 
-`recorder` decides which rank writes what and when, `rank_reports` builds the contents of run.json,
-and `trackers` logs to TensorBoard and Weights & Biases. The file formats are in `run_folder`.
+`recorder` decides which rank writes what and when, and `rank_reports` builds run.json.
 """

@@ -11,10 +11,10 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from lasgd.averaging.interface.rank_counters import RankCounters
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.averaging.interface.status import RankCounters
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.network.messaging.protocol import decode, malformed, require
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     HealthEvent,
     MemberEvent,
     RankSummary,

@@ -1,6 +1,6 @@
 """`lasgd.Recorder`, which writes the run folder.
 
-See docs/design/0020-one-recorder.md for the design.
+See docs/explanation/elastic-state.md#the-run-folder for the design.
 """
 
 from __future__ import annotations
@@ -11,19 +11,16 @@ import os
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
-from lasgd.elastic.loop.training_run import RankRuntime
+from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.elastic.loop.training_run import TrainingRun
+from lasgd.elastic.monitoring.component import RunComponent
 from lasgd.elastic.recording.rank_reports import RankReport, build_record, rank_record
-from lasgd.elastic.state.end_plan import EndReason
 from lasgd.errors import ConfigurationError, LasgdError, escape_controls
 from lasgd.network.rendezvous.group import RankGroup
-from lasgd.records.folder.lock import RankFolderLock
 from lasgd.records.folder.model_file import save_model
-from lasgd.records.folder.progress import ProgressWriter
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     DEPARTED_MESSAGE,
     PROGRESS_FILE,
     EvalResult,
@@ -38,7 +35,7 @@ from lasgd.records.folder.records import (
 )
 from lasgd.records.folder.timeline import Timeline, write_chrome_trace
 from lasgd.records.metrics_logger import LogEntry
-from lasgd.runtime.lifecycle.component import RuntimeComponent
+from lasgd.records.progress_recorder import ProgressRecorder
 
 MAX_TIMELINE_INTERVALS = 100_000
 """Limit on the timeline intervals of all ranks together. They take about 1 MB, which every rank
@@ -49,32 +46,7 @@ REPORT_TIMEOUT_S = 700.0
 checkpoint."""
 
 
-class ProgressRecorder(RuntimeComponent):
-    """Writes the live statistics of any kind of run to its folder."""
-
-    def __init__(self, folder: str | os.PathLike[str]):
-        self.folder = Path(folder)
-        self._notes: list[str] = []
-        self._progress = ProgressWriter(self.folder)
-
-    def register(self, rank: int, run_id: str, settings: Mapping[str, Any]) -> None:
-        """Locks the folder. Raises ConfigurationError if it is in use, or has other contents."""
-        self._settings = dict(settings)
-        self._registration = RankFolderLock(self.folder, rank, run_id)
-
-    def add(self, entry: LogEntry) -> None:
-        """Writes the latest statistics. Raises OSError or LasgdError."""
-        line = asdict(entry.stats) | {"logged": entry.logged}
-        title = f"{self._settings['algorithm']}: {self._settings['model']}"
-        details = {name: line.pop(name) for name in ("ranks", "summary") if name in line}
-        self._progress.write(line, title=title, notes=self._notes, **details)
-
-    def release(self) -> None:
-        """Releases this rank's locks on the run folder. Calling it twice is harmless."""
-        self._registration.close()
-
-
-class Recorder(ProgressRecorder):
+class Recorder(ProgressRecorder, RunComponent):
     """Records a run in a folder that `lasgd watch` can read.
 
     `lasgd.attach(run="runs/a")` creates a recorder and also saves checkpoints, whereas
@@ -121,7 +93,7 @@ class Recorder(ProgressRecorder):
         self._group = group
         self.register(rank, run_id, settings)
 
-    def bind(self, runtime: RankRuntime) -> None:
+    def bind(self, runtime: TrainingRun) -> None:
         """Subscribes to the metrics and the timeline events of `runtime`."""
         self._runtime = runtime
         self._timeline = Timeline(runtime.rank, MAX_TIMELINE_INTERVALS // self._group.world_size)
@@ -237,7 +209,7 @@ class Recorder(ProgressRecorder):
     def _report(self) -> RankReport:
         runtime = self._runtime
         counters = runtime.counters
-        rounds = counters.exchanges if runtime.algorithm.uses_p2p else runtime.run_state.round
+        rounds = runtime.rounds
         summary = rank_record(runtime.rank, counters, rounds, self._compute_s, runtime.bytes_sent)
         return RankReport(record=summary, notes=list(self._notes))
 

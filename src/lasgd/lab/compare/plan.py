@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from lasgd.lab.emulation.cluster.spec import split_terms
 from lasgd.lab.recipe.settings import TrainSettings, option
-from lasgd.records.folder.records import read_lines, read_run
+from lasgd.records.folder.run_info import read_lines, read_run
 
 TuningMode = Literal["real", "virtual"]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from lasgd.lab.compare.plan import ComparisonPlan, RunResult, first_crossing, to_cli_options
 from lasgd.lab.recipe.display import OVERRUN_LIMIT
-from lasgd.records.folder.records import environment, write_json_atomically
+from lasgd.records.folder.run_info import environment, write_json_atomically
 from lasgd.system.terminal import quote_command
 
 TARGET_FRACTION = 0.95

@@ -20,7 +20,7 @@ from lasgd.lab.compare.plan import (
 from lasgd.lab.recipe.settings import option
 from lasgd.launcher.processes.child import ChildProcess, wait_stopped
 from lasgd.records.folder.lock import is_locked, lock_folder
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     is_finished,
     read_json,
     read_lines,

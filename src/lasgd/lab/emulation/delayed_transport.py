@@ -5,25 +5,22 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import replace
 
-import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.errors import PeerError, format_ranks
+from lasgd.lab.emulation.cluster import cost
 from lasgd.lab.emulation.cluster.network_model import MESSAGE_HEADER_BYTES
 from lasgd.lab.emulation.cluster.spec import Link
-from lasgd.network.transport import cost
 from lasgd.network.transport.base import (
-    DDPProcessGroup,
     P2PMessage,
     P2PTransport,
     Rows,
     Transport,
 )
 from lasgd.network.transport.gloo_process_group import megabytes
+from lasgd.network.transport.peers import total_bytes
 
 
 class EmulatedLink:
@@ -51,10 +48,6 @@ class EmulatedLink:
         if values is not None:
             n_bytes += values.nbytes
         return n_bytes / self._bandwidth
-
-    def broadcast_s(self, n_bytes: int) -> float:
-        """Returns the duration of a broadcast."""
-        return cost.broadcast_s(n_bytes, self._world_size, self.latency_s, self._bandwidth)
 
 
 class DelayedTransport:
@@ -106,7 +99,7 @@ class DelayedTransport:
         """Sends one chunk to each rank, and sleeps until the emulated end."""
         begin_s = self.clock()
         joined_s, arrived_s = self._transport.wait_all_to_all(header, chunks, received, timeout_s)
-        n_bytes = max(cost.total_bytes(chunks), cost.total_bytes(received))
+        n_bytes = max(total_bytes(chunks), total_bytes(received))
         end_s = joined_s + self.link.all_to_all_s(n_bytes, header.nbytes)
         operation = f"all-to-all of {n_bytes / 1e6:.3g} MB"
         return joined_s, self.wait_end(operation, arrived_s, end_s, begin_s, timeout_s)
@@ -119,7 +112,7 @@ class DelayedTransport:
         """
         begin_s = self.clock()
         arrived_s = self._transport.wait_all_gather(chunk, received, timeout_s)
-        n_bytes = max(self.world_size * chunk.nbytes, cost.total_bytes(received))
+        n_bytes = max(self.world_size * chunk.nbytes, total_bytes(received))
         end_s = begin_s + self.link.all_to_all_s(n_bytes, 0)
         return self.wait_end(
             f"all-gather of {n_bytes / 1e6:.3g} MB", arrived_s, end_s, begin_s, timeout_s
@@ -151,84 +144,9 @@ class DelayedTransport:
         while (remaining_s := end_s - self.clock()) > 0:
             self._sleep(remaining_s)
 
-    def wait_gradient_group(self, timeout_s: float) -> DelayedDDPProcessGroup:
-        """Opens a process group for DDP whose all-reduces are slowed down to the emulated link."""
-        return DelayedDDPProcessGroup(self._transport.wait_gradient_group(timeout_s), self)
-
     def wait_p2p(self, timeout_s: float) -> DelayedP2PTransport:
         """Opens point-to-point channels whose messages are slowed down to the emulated link."""
         return DelayedP2PTransport(self._transport.wait_p2p(timeout_s), self.rank, self.link)
-
-
-@dataclass(frozen=True)
-class DelayedAllReduceHandle:
-    """A running all-reduce on an emulated link.
-
-    The tiny `marker` all-reduce reveals when the last rank has joined.
-    """
-
-    marker: Any
-    inner: Any
-    n_bytes: int
-    begin_s: float
-    timeout_s: float
-
-
-class DelayedDDPProcessGroup:
-    """Wraps DDP's process group, so that its all-reduces take turns on the emulated link.
-
-    The emulated time of an all-reduce starts when all ranks have joined it and the previous
-    all-reduce has finished.
-    """
-
-    def __init__(self, gradient_group: DDPProcessGroup, transport: DelayedTransport):
-        self._gradient_group = gradient_group
-        self._transport = transport
-        self.set_timeout = gradient_group.set_timeout
-        self.failure = gradient_group.failure
-        self.check_peers = gradient_group.check_peers
-        self.leave = gradient_group.leave
-        self._free_s = 0.0  # when the link has transmitted all earlier buckets
-
-    @property
-    def process_group(self) -> dist.ProcessGroup:
-        """The process group to pass to DDP.
-
-        Collectives that are called on it directly are not slowed down.
-        """
-        return self._gradient_group.process_group
-
-    @property
-    def backend(self) -> dist.ProcessGroupGloo:
-        """The Gloo backend of the process group that DDP uses."""
-        return self._gradient_group.backend
-
-    def start_all_reduce(
-        self, tensor: Tensor, timeout_s: float, is_payload: bool = True
-    ) -> DelayedAllReduceHandle:
-        """Starts an asynchronous in-place sum over all ranks, and returns its handle."""
-        begin_s = self._transport.clock()
-        marker = self._gradient_group.start_all_reduce(torch.zeros(1), timeout_s, is_payload=False)
-        inner = self._gradient_group.start_all_reduce(tensor, timeout_s, is_payload)
-        return DelayedAllReduceHandle(marker, inner, tensor.nbytes, begin_s, timeout_s)
-
-    def wait_all_reduce(self, handle: DelayedAllReduceHandle) -> None:
-        """Waits for an asynchronous all-reduce, and then for its end on the emulated link."""
-        self._gradient_group.wait_all_reduce(handle.marker)
-        joined_s = self._transport.clock()
-        self._gradient_group.wait_all_reduce(handle.inner)
-        start_s = max(self._free_s, joined_s)
-        self._free_s = start_s + self._transport.link.all_reduce_s(handle.n_bytes, 0)
-        operation = f"all-reduce of gradients of {handle.n_bytes / 1e6:.3g} MB"
-        self._transport.wait_end(
-            operation, self._transport.clock(), self._free_s, handle.begin_s, handle.timeout_s
-        )
-
-    def wait_emulated_broadcast(self, n_bytes: int) -> None:
-        """Sleeps for as long as DDP's buffer broadcast would take on the emulated link."""
-        self._transport.wait_until(
-            self._transport.clock() + self._transport.link.broadcast_s(n_bytes)
-        )
 
 
 class DelayedP2PTransport:

@@ -7,16 +7,13 @@ called `attach`. `with_delays` slows down the rank's transport.
 from __future__ import annotations
 
 import os
-import statistics
 import time
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from lasgd.averaging.interface.rank_counters import RECENT_STEPS
 from lasgd.elastic.handle import Averaging
-from lasgd.elastic.state.config import AveragingConfig
+from lasgd.elastic.progress.config import AveragingConfig
 from lasgd.errors import InternalError
 from lasgd.lab.emulation.cluster.spec import ClusterSpec
 from lasgd.lab.emulation.delayed_transport import DelayedTransport, EmulatedLink
@@ -28,21 +25,15 @@ class SlowStepEmulator:
     """Sleeps on the training thread, so that steps take as long as a `ClusterSpec` specifies.
 
     The training thread calls `begin()` before the forward pass and `wait_step_end()` after the
-    backward pass. If gradients are all-reduced during the backward pass, it also calls
-    `wait_gradient_ready()` for each bucket.
+    backward pass.
 
     With `step=`, the target duration is step_s times the step's slowdown factor. Without it, the
     target is the compute time times that factor. Stalls are added at the start of the step. A step
     that computes for longer than its target counts as an overrun, and a run with many overruns does
     not represent the described cluster.
 
-    A slow machine is slow throughout a step, so `wait_gradient_ready()` stretches the step
-    proportionally. If a gradient is ready after u seconds of a step that computes for c seconds, it
-    is sent after u * target / c seconds. The median of the latest nine steps estimates c, and the
-    first step is padded only at its end.
-
     Time spent waiting for the network does not count as compute time. Steps are timed on the host,
-    so with a GPU, synchronize before calling `wait_gradient_ready()` and `wait_step_end()`.
+    so with a GPU, synchronize before calling `wait_step_end()`.
     """
 
     steps: int
@@ -84,9 +75,7 @@ class SlowStepEmulator:
         self._waited_s = waited_s
         self._start_s: float | None = None
         self._waited_before_s = 0.0  # `waited_s()` when the step began
-        self._slept_s = 0.0  # within the step
         self._stalled_s = 0.0
-        self._recent_s: deque[float] = deque(maxlen=RECENT_STEPS)  # recent compute times
 
     def begin(self) -> None:
         """Starts timing a local step.
@@ -97,29 +86,12 @@ class SlowStepEmulator:
             return
         self._start_s = self._clock()
         self._waited_before_s = self._waited_s()
-        self._slept_s = 0.0
         self._factor = self._times.slowdown(self._rank, self._local_step)
         self._stalled_s = self._times.stalled_s(self._rank, self._local_step)
 
-    def wait_gradient_ready(self) -> None:
-        """Sleeps until the emulated machine would have reached this point of the backward pass."""
-        if self._start_s is None:
-            return
-        computed_s = self._computed_s(self._start_s)
-        self._sleep_to(self._start_s, max(computed_s, self._stretched_s(computed_s)))
-
-    def _stretched_s(self, computed_s: float) -> float:
-        """Returns how long the emulated machine needs for work that really took `computed_s`."""
-        if self._spec.step_s is None:
-            return computed_s * self._factor
-        if not self._recent_s:
-            return computed_s
-        padded_s = self._spec.step_s * self._factor
-        return min(padded_s, computed_s * padded_s / statistics.median(self._recent_s))
-
     def _computed_s(self, start_s: float) -> float:
-        """Returns the current step's compute time so far, without sleep and network waits."""
-        return self._clock() - start_s - self._slept_s - self._network_s()
+        """Returns the current step's compute time so far, without network waits."""
+        return self._clock() - start_s - self._network_s()
 
     def _network_s(self) -> float:
         return self._waited_s() - self._waited_before_s
@@ -131,12 +103,8 @@ class SlowStepEmulator:
         # (median; 0.2 ms at the 90th percentile), and milliseconds late otherwise. Busy waiting
         # would take a core from the other ranks.
         deadline_s = start_s + self._network_s() + self._stalled_s + length_s
-        sleep_start_s = self._clock()
-        now_s = sleep_start_s
-        while (remaining_s := deadline_s - now_s) > 0:
+        while (remaining_s := deadline_s - self._clock()) > 0:
             self._sleep(remaining_s)
-            now_s = self._clock()
-        self._slept_s += now_s - sleep_start_s
 
     def wait_step_end(self) -> None:
         """Sleeps until the local step has reached its target duration.
@@ -159,7 +127,6 @@ class SlowStepEmulator:
             if computed_s > target_s:
                 self.overruns += 1
         self._sleep_to(self._start_s, max(computed_s, target_s))
-        self._recent_s.append(computed_s)
         self.steps += 1
         self._local_step += 1
         self._start_s = None
@@ -183,18 +150,14 @@ class RankEmulator:
         machine = averaging.rank
         if SUPERVISOR_PID_VARIABLE in os.environ:
             machine = int(os.environ["LOCAL_RANK"])
-        ddp = runtime.workers.ddp
         self._padding = SlowStepEmulator(
             condition,
             machine,
             world_size,
             seed,
             local_step=runtime.counters.local_steps,
-            waited_s=lambda: 0.0 if ddp is None else ddp.waited_s,
+            waited_s=lambda: runtime.counters.waited_s,
         )
-        if ddp is not None:
-            # DDP sends gradients during the backward pass, which must be slowed down as well.
-            ddp.on_bucket(self._wait_bucket)
 
     @property
     def overrun_fraction(self) -> float:
@@ -208,10 +171,6 @@ class RankEmulator:
         yield
         self._wait_device()
         self._padding.wait_step_end()
-
-    def _wait_bucket(self) -> None:
-        self._wait_device()
-        self._padding.wait_gradient_ready()
 
     def _wait_device(self) -> None:
         # Padding measures time on the host. Without padding, nothing needs to synchronize.

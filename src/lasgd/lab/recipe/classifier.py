@@ -18,7 +18,7 @@ from lasgd.lab.recipe.data.preprocessing import Preprocessing
 from lasgd.lab.recipe.model_libraries import find_model, loading_errors, read_folder
 from lasgd.lab.recipe.models import build_model, check_model
 from lasgd.lab.recipe.settings import TrainSettings, is_import_path, is_library_model
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     check_format,
     read_record,
     write_json_atomically,

@@ -16,7 +16,7 @@ from rich.text import Text
 
 from lasgd.errors import format_count, format_ranks
 from lasgd.records.folder.progress import HEARTBEAT_TIMEOUT_S, read_state
-from lasgd.records.folder.records import RunRecord, read_run
+from lasgd.records.folder.run_info import RunRecord, read_run
 from lasgd.system.escaping_console import EscapingConsole
 from lasgd.system.output import format_duration
 

@@ -19,7 +19,7 @@ from lasgd.lab.recipe.data.batches import validation_loader
 from lasgd.lab.recipe.data.dataset import DEFAULT_IMAGE_SIZE, ImageSplits
 from lasgd.lab.recipe.data.images import format_names
 from lasgd.records.folder.model_file import save_model
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     EvalResult,
     append_metrics,
     read_json,

@@ -22,8 +22,7 @@ from lasgd.launcher.elastic.rank_outcomes import MachineResult, describe_script_
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.listener import LighthouseOptions
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     DEPARTED_MESSAGE,
     STATE_FILE,
     LinkEmulation,
@@ -31,11 +30,11 @@ from lasgd.records.folder.records import (
     read_run,
     write_run,
 )
-from lasgd.records.folder.records import environment as machine_environment
+from lasgd.records.folder.run_info import environment as machine_environment
 from lasgd.system import files
 from lasgd.system.host import loopback_interface
 from lasgd.system.output import print_line
-from lasgd.system.signals import SIGKILL
+from lasgd.system.signals import INTERRUPTED, SIGKILL
 
 TRAIN = ("-P", "-m", "lasgd.launcher.processes.rank_main", "lasgd.lab.recipe.rank")
 """The Python arguments that start a rank. -P keeps files in the working directory from shadowing

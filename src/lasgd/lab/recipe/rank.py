@@ -30,8 +30,7 @@ from lasgd.lab.recipe.data.batches import Batch, training_loader
 from lasgd.lab.recipe.settings import BUDGETS, MAY_DIFFER, TrainSettings
 from lasgd.lab.recipe.stored_settings import read_settings, write_settings
 from lasgd.launcher.processes.rank_main import SUPERVISOR_PID_VARIABLE
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     SETTINGS_FILE,
     LinkEmulation,
     is_finished,
@@ -40,7 +39,7 @@ from lasgd.records.folder.records import (
 )
 from lasgd.system import devices
 from lasgd.system.interrupts import graceful_stop, signal_handler
-from lasgd.system.signals import STOP_SIGNALS, hold_sigint
+from lasgd.system.signals import INTERRUPTED, STOP_SIGNALS, hold_sigint
 
 
 def run_rank(
@@ -69,7 +68,7 @@ def run_rank(
         seconds=settings.seconds,
         batch_size=settings.batch_size,
         algorithm=settings.algorithm,
-        adapt_steps=settings.supports_outer_momentum,
+        adapt_steps=settings.adapts_steps,
         weighting="samples",
         timeout_s=settings.timeout_s,
         run=out if settings.checkpoints else lasgd.Recorder(out),

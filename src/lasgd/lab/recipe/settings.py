@@ -177,7 +177,7 @@ class TrainSettings(BaseModel):
         return {name: value for name, value in values.items() if value is not None}
 
     @property
-    def supports_outer_momentum(self) -> bool:
+    def adapts_steps(self) -> bool:
         """Whether `momentum` is split into the optimizer's momentum and an outer momentum."""
         return self.algorithm == "lasgd" and self.outer_momentum is None
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from lasgd.errors import ConfigurationError
 from lasgd.lab.recipe.settings import TrainSettings, option
-from lasgd.records.folder.records import SETTINGS_FILE, read_versioned, write_versioned
+from lasgd.records.folder.run_info import SETTINGS_FILE, read_versioned, write_versioned
 
 REMOVED_ALGORITHMS = (
     "cocod_sgd",

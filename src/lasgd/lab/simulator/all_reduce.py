@@ -20,7 +20,7 @@ from lasgd.averaging.interface.requests import (
     AllReduceResult,
     RoundPurpose,
 )
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.lab.simulator.rank_state import SimulatedRank
 
 
@@ -47,7 +47,7 @@ class InMemoryAllReduce:
         values = request.sent.values
         codec = self._run_state.codec
         n = self._run_state.world_size
-        if request.exact and self._run_state.end_plan.uses_latest_mean:
+        if request.exact and self._run_state.uses_latest_mean:
             # The final average is the latest mean, which every rank already has.
             return 0
         if request.exact or codec is None or request.sent.purpose is not RoundPurpose.ORDINARY:
@@ -71,7 +71,7 @@ class InMemoryAllReduce:
         codec = None
         if self._by_rank and purpose is RoundPurpose.ORDINARY:
             codec = self._run_state.codec
-        if codec is not None and (not first.exact or self._run_state.end_plan.uses_latest_mean):
+        if codec is not None and (not first.exact or self._run_state.uses_latest_mean):
             return self._compressed_mean(codec, contributions, header, is_final=first.exact)
 
         mean = _exact_mean(contributions)

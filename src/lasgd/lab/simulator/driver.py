@@ -31,7 +31,6 @@ import torch
 
 from lasgd.algorithms.registry import Algorithm, CoroutineFactory
 from lasgd.averaging.interface import requests
-from lasgd.averaging.interface.rank_counters import StepTimer
 from lasgd.averaging.interface.requests import (
     AllReduceMean,
     Answer,
@@ -40,8 +39,8 @@ from lasgd.averaging.interface.requests import (
     StepOptimizer,
     WaitNextRound,
 )
-from lasgd.averaging.interface.status import RankStatusField, header_row
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.averaging.interface.status import RankStatusField, StepTimer, header_row
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import InternalError, format_ranks
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.all_reduce import InMemoryAllReduce
@@ -60,7 +59,7 @@ from lasgd.lab.simulator.rank_state import (
     TimelineCallback,
 )
 from lasgd.lab.simulator.virtual_clock import EventClock, ScheduledCall
-from lasgd.network.transport.cost import ring_bytes_sent
+from lasgd.network.transport.peers import ring_bytes_sent
 
 STATUS_ROW_BYTES = 88
 """The simulated size of each rank's row in the status header. It is fixed, so that stored

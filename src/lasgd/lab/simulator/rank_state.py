@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from lasgd.averaging.interface.rank_counters import IntervalCallback, RankCounters, StepTimer
 from lasgd.averaging.interface.requests import (
     AllReduceMean,
     Answer,
@@ -15,8 +14,9 @@ from lasgd.averaging.interface.requests import (
     ReceivedMessage,
     Request,
 )
+from lasgd.averaging.interface.status import IntervalCallback, RankCounters, StepTimer
 from lasgd.averaging.model.replica import Replica
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.lab.simulator.virtual_clock import ScheduledCall
 
 TimelineCallback = Callable[[int, str, float, float], None]

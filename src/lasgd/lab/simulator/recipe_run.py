@@ -19,10 +19,10 @@ import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.elastic.data.sampler import ElasticSampler
 from lasgd.elastic.recording.rank_reports import RankReport, build_record, rank_record
-from lasgd.elastic.state.end_plan import EndReason
 from lasgd.errors import ConfigurationError, DivergenceError
 from lasgd.lab.recipe import training
 from lasgd.lab.recipe.classifier import save_classifier
@@ -41,7 +41,7 @@ from lasgd.lab.simulator.simulation import (
     create_replica,
 )
 from lasgd.records.folder.model_file import save_model
-from lasgd.records.folder.records import write_run
+from lasgd.records.folder.run_info import write_run
 from lasgd.records.folder.timeline import Timeline, write_chrome_trace
 from lasgd.system import devices
 from lasgd.system.host import available_memory_bytes, usable_cores
@@ -381,7 +381,7 @@ def _configure(
         steps_per_round=settings.steps_per_round,
         fragments=settings.fragments,
         wire=settings.wire,
-        adapts_steps=settings.supports_outer_momentum and ranks > 1,
+        adapts_steps=settings.adapts_steps and ranks > 1,
     )
 
 

@@ -26,13 +26,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lasgd.algorithms.registry import Algorithm
-from lasgd.averaging.interface.rank_counters import RankCounters
-from lasgd.averaging.model.health import WARM_UP_STEPS
-from lasgd.averaging.model.hooks import ReplicaHooks
+from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.optimizer.override import HyperparameterOverride
 from lasgd.averaging.optimizer.step_hooks import clear_state
-from lasgd.elastic.state.shared_state import SharedRunState
+from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
 from lasgd.lab.simulator.costs import MEASURED_CPU_COST, NO_OVERLAP, CpuCost, DDPOverlapModel
@@ -109,7 +107,7 @@ def build_cluster(
         fragments=simulation.num_fragments,
         wire=algorithm.wire(simulation.wire),
         model_size=(simulation.vector.elements, simulation.vector.element_bytes),
-        weights_by_speed=simulation.adapts_steps and algorithm.supports_outer_momentum,
+        weights_by_speed=simulation.adapts_steps and algorithm.adapts_steps,
     )
     compute = simulation.compute
     ranks = []
@@ -136,13 +134,9 @@ def create_replica(
         for optimizer in optimizers:
             clear_state(optimizer)
 
-    hooks = ReplicaHooks(
-        on_recovery=reset_optimizers,
-        training_stage=lambda: min(counters.local_steps, WARM_UP_STEPS),
-    )
-    return Replica(
-        model, counters, simulation.num_fragments, keeps_mean=simulation.keeps_mean, hooks=hooks
-    )
+    replica = Replica(model, counters, simulation.num_fragments, keeps_mean=simulation.keeps_mean)
+    replica.recovery.follow_optimizers(reset_optimizers)
+    return replica
 
 
 def adapt_optimizers(

@@ -1,4 +1,4 @@
-"""What all runs have in common. See docs/design/0104-one-launcher.md.
+"""What all runs have in common. See docs/explanation/launcher.md#agents-and-the-registry.
 
     heartbeat          the reports that a machine sends, and the status that it gets in reply
     machine_registry   the first machine's service, which collects the reports

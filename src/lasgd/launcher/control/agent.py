@@ -12,8 +12,8 @@ from typing import Generic
 from lasgd.launcher.control.heartbeat import Heartbeat, Report, Status
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankExit, StopRules
 from lasgd.network.messaging.secret import Secret
-from lasgd.network.rendezvous.rank_state_file import STATE_FILE
 from lasgd.system.host import usable_cores
+from lasgd.system.launcher_protocol import STATE_FILE
 
 
 class Agent(ABC, Generic[Report, Status]):

@@ -1,4 +1,4 @@
-"""Runs a DDP program on several machines. See docs/design/0089-ddp-launcher.md.
+"""Runs a DDP program on several machines. See docs/explanation/launcher.md#ddp-programs.
 
     command_digests compares the commands of the machines
     attempts        the registry, which starts each attempt and decides its outcome

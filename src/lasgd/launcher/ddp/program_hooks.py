@@ -22,7 +22,7 @@ from lasgd.ddp import patching
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
 from lasgd.network.backend.rank_environment import Launch
-from lasgd.network.rendezvous.rank_state_file import announce_process
+from lasgd.system.launcher_protocol import announce_process
 
 INITIALIZED_FILE = "initialized"
 REFUSAL_FILE = "refusal"

@@ -35,8 +35,7 @@ from lasgd.launcher.processes.supervisor import RankCommand, RankExit, StopRules
 from lasgd.network.backend.rank_environment import LAUNCH_VARIABLE, Launch
 from lasgd.network.messaging import sockets
 from lasgd.network.messaging.interfaces import LOOPBACK
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
-from lasgd.system.signals import STOP_SIGNALS, signal_name
+from lasgd.system.signals import INTERRUPTED, STOP_SIGNALS, signal_name
 from lasgd.system.timeouts import POLL_INTERVAL_S
 
 STOP_RULES = StopRules(as_sigterm=set(STOP_SIGNALS) - {signal.SIGINT}, grace_s=30.0)

@@ -31,7 +31,7 @@ from lasgd.launcher.processes.supervisor import (
     SupervisorResult,
 )
 from lasgd.network.messaging.store_client import StoreClient
-from lasgd.network.rendezvous.rank_state_file import RUN_OVER_FILE
+from lasgd.system.launcher_protocol import RUN_OVER_FILE
 from lasgd.system.output import print_line
 from lasgd.system.signals import SIGKILL
 from lasgd.system.tcp import reserve_port

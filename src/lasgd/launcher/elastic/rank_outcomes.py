@@ -1,6 +1,6 @@
 """Decides from the exits of a machine's ranks which ones to replace, and the command's exit code.
 
-The functions are pure. docs/design/0039-leader-and-exit-codes.md explains the rules.
+The functions are pure. docs/explanation/launcher.md#elastic-runs explains the rules.
 """
 
 from __future__ import annotations
@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from lasgd.elastic.lighthouse.membership_messages import MODEL_LOST_MESSAGE
 from lasgd.launcher.control.heartbeat import MachineState
 from lasgd.launcher.processes.supervisor import RankExit
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED
-from lasgd.system.signals import CRASH_SIGNALS
+from lasgd.system.signals import CRASH_SIGNALS, INTERRUPTED
 
 TRANSIENT_ERRORS = {
     "PeerError",

@@ -1,7 +1,6 @@
-"""Local process management: child processes, signal handling and safe terminal output.
+"""Local process management: child processes and signal handling.
 
 `supervisor` runs the ranks, each as a `child` process whose entry point is `rank_main` for a
 Python script or module of an elastic run, or `command_main` for any other program.
-`program_command` builds their command lines, and `gpus` finds their GPUs. `safe_output` and
-`escaping_console` print untrusted text.
+`program_command` builds their command lines, and `gpus` finds their GPUs.
 """

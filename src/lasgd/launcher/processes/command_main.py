@@ -18,8 +18,8 @@ from pathlib import Path
 
 from lasgd.errors import ConfigurationError
 from lasgd.launcher.processes.rank_main import SUPERVISOR_PID_VARIABLE, record_error
-from lasgd.network.rendezvous.rank_state_file import STATE_FILE, pid_file
 from lasgd.system import signals
+from lasgd.system.launcher_protocol import STATE_FILE, pid_file
 from lasgd.system.process_trees import die_with_parent
 from lasgd.system.timeouts import POLL_INTERVAL_S
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from lasgd.errors import escape_controls
-from lasgd.network.rendezvous.rank_state_file import withdraw_process
 from lasgd.system.files import atomic_write
+from lasgd.system.launcher_protocol import withdraw_process
 from lasgd.system.process_trees import die_with_parent
 from lasgd.system.programs import program_frames, run_module, run_script
 from lasgd.system.signals import accept_signals_as_child

@@ -2,7 +2,7 @@
 
 If a rank fails, the other ranks receive SIGTERM and, a few seconds later, SIGKILL, unless
 `tolerate_failure` accepts the failure. The first Ctrl-C is forwarded to each rank exactly once, and
-the second kills all ranks. docs/design/0001-process-supervisor.md explains why
+the second kills all ranks. docs/explanation/launcher.md#the-process-supervisor explains why
 torch.distributed.elastic.multiprocessing is not used.
 """
 
@@ -19,7 +19,6 @@ from pathlib import Path
 
 import lasgd.errors
 from lasgd.launcher.processes.child import (
-    POLL_INTERVAL_S,
     ChildProcess,
     describe_exit,
     wait_stopped,
@@ -30,10 +29,11 @@ from lasgd.launcher.processes.rank_main import (
     RankErrorReport,
     read_error,
 )
-from lasgd.network.rendezvous.rank_state_file import INTERRUPTED, STATE_FILE, pid_file
 from lasgd.system import files
 from lasgd.system.interrupts import InterruptCounter, signal_handler
-from lasgd.system.signals import SIGKILL, STOP_SIGNALS, block_sigint, return_code
+from lasgd.system.launcher_protocol import STATE_FILE, pid_file
+from lasgd.system.signals import INTERRUPTED, SIGKILL, STOP_SIGNALS, block_sigint, return_code
+from lasgd.system.timeouts import POLL_INTERVAL_S
 
 GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL."""

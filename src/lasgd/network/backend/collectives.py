@@ -21,7 +21,7 @@ from torch import Tensor
 from lasgd.errors import PeerError
 from lasgd.network.backend.rank_environment import Launch
 from lasgd.network.messaging.messenger import Messenger
-from lasgd.network.transport.p2p import as_bytes
+from lasgd.network.transport.peers import as_bytes
 
 CHECKSUM_BYTES = 4
 PIECE_BYTES = 2**21

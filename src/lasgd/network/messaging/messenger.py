@@ -2,7 +2,8 @@
 
 Each process connects to the relay and to its peers, and accepts their connections. Packets for a
 peer take a direct connection in either direction while one works, and otherwise the relay. ZeroMQ
-provides the connections and their encryption (CURVE). See docs/design/0027-encrypted-transport.md.
+provides the connections and their encryption (CURVE). See
+docs/explanation/network.md#the-encrypted-transport.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A message is JSON, and its schema is a type annotation, which msgspec checks. The types below add
 the ranges that most fields need. Conditions that relate several fields are checked with `require`.
-See docs/design/0040-peer-input.md.
+See docs/explanation/network.md#input-from-peers.
 """
 
 from __future__ import annotations
@@ -134,6 +134,10 @@ def check_protocol(version: int | str, subject: str) -> None:
         )
 
 
+def _escaped(text: str) -> str:
+    return text if text.isprintable() else escape_controls(text)  # which is rarely needed
+
+
 def _sanitized(value: Any, depth: int) -> Any:
     """Escapes the strings in parsed JSON.
 
@@ -142,11 +146,11 @@ def _sanitized(value: Any, depth: int) -> Any:
     if depth == 0:
         raise ValueError("it is nested too deeply")
     if isinstance(value, str):
-        return escape_controls(value)
+        return _escaped(value)
     if isinstance(value, list):
         return [_sanitized(item, depth - 1) for item in value]
     if isinstance(value, dict):
-        return {escape_controls(key): _sanitized(item, depth - 1) for key, item in value.items()}
+        return {_escaped(key): _sanitized(item, depth - 1) for key, item in value.items()}
     if isinstance(value, int) and value.bit_length() > MAX_INTEGER_BITS:
         raise ValueError("an integer is too large")
     return value

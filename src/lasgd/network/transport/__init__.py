@@ -6,6 +6,6 @@ Read `base` for the interfaces, `peers` for the messages on which every transpor
     zeromq   as encrypted messages, between sites
     gloo     through the process group of `gloo_process_group`, within a host or a cluster
 
-Both transports use `p2p` for point-to-point messages. `cost` has formulas for the duration and the
-traffic of collectives. `torch_store` is the store through which Gloo connects.
+Both transports use `p2p` for point-to-point messages. `torch_store` is the store through which Gloo
+connects.
 """

@@ -11,12 +11,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
-import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.errors import PeerError
 from lasgd.network.messaging.messenger import LinkStatus
 from lasgd.network.transport.peers import Peers
 
@@ -91,13 +89,6 @@ class Transport(Protocol):
         """
         ...
 
-    def wait_gradient_group(self, timeout_s: float) -> DDPProcessGroup:
-        """Opens a process group for DDP, which `leave` closes.
-
-        Raises ConfigurationError if that is not supported.
-        """
-        ...
-
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
         """Opens the channels for point-to-point messages. The caller closes them."""
         ...
@@ -124,55 +115,6 @@ class Transport(Protocol):
 TransportFactory = Callable[[Peers, float], Transport]
 """Creates a connected transport from (peers, timeout_s), or raises PeerError. The transport takes
 ownership of the peers."""
-
-
-class DDPProcessGroup(Protocol):
-    """A second process group over the same ranks, for the gradient all-reduces of DDP.
-
-    The training thread starts the all-reduces in the same order on all ranks, and another thread
-    waits for them.
-    """
-
-    @property
-    def process_group(self) -> dist.ProcessGroup:
-        """The process group to pass to DistributedDataParallel."""
-        ...
-
-    @property
-    def backend(self) -> dist.ProcessGroupGloo:
-        """The Gloo backend of `process_group`, which must be released after the group itself."""
-        ...
-
-    def set_timeout(self, timeout_s: float) -> None:
-        """Sets the timeout of later collectives on `process_group`."""
-        ...
-
-    def start_all_reduce(self, tensor: Tensor, timeout_s: float, is_payload: bool = True) -> Any:
-        """Starts an in-place sum and returns its handle.
-
-        The tensor counts towards `bytes_sent` only if `is_payload`. Raises PeerError.
-        """
-        ...
-
-    def wait_all_reduce(self, handle: Any, /) -> None:
-        """Waits for an all-reduce that `start_all_reduce` has started. Raises PeerError."""
-        ...
-
-    def wait_emulated_broadcast(self, n_bytes: int) -> None:
-        """Sleeps for as long as DDP's buffer broadcast would take on an emulated link, if any."""
-        ...
-
-    def failure(self, error: Exception, operation: str, elapsed_s: float, /) -> PeerError:
-        """Closes the group after `process_group` has raised `error`, and returns a PeerError."""
-        ...
-
-    def check_peers(self) -> None:
-        """Raises PeerError if another rank has reported a failure."""
-        ...
-
-    def leave(self) -> None:
-        """Closes the group, so that pending all-reduces fail. Thread-safe and idempotent."""
-        ...
 
 
 @dataclass(frozen=True)

@@ -17,15 +17,13 @@ from torch import Tensor
 from lasgd.network.messaging.interfaces import LOOPBACK
 from lasgd.network.messaging.messenger import LinkStatus
 from lasgd.network.transport.base import P2PTransport, Rows
-from lasgd.network.transport.cost import ring_bytes_sent
 from lasgd.network.transport.gloo_process_group import (
-    GlooDDPProcessGroup,
     GlooProcessGroup,
     megabytes,
     with_timeout,
 )
 from lasgd.network.transport.p2p import ZmqP2PTransport
-from lasgd.network.transport.peers import Peers
+from lasgd.network.transport.peers import Peers, ring_bytes_sent
 
 
 class GlooTransport:
@@ -45,7 +43,6 @@ class GlooTransport:
         """Whether all ranks are connected over loopback."""
         self._address = LOOPBACK if self.is_local else peers.messenger.host
         self._bytes_sent = 0
-        self._gradient_group: GlooDDPProcessGroup | None = None
         self._process_group = GlooProcessGroup(peers, "gloo", self._address, timeout_s)
 
     def wait_all_reduce(
@@ -132,12 +129,6 @@ class GlooTransport:
         works = self._process_group.start(start, name, timeout_s)
         return self._process_group.wait_all(works, name, begin_s, timeout_s)
 
-    def wait_gradient_group(self, timeout_s: float) -> GlooDDPProcessGroup:
-        """Opens a second process group for DDP's gradient all-reduces."""
-        group = GlooProcessGroup(self.peers, "gradients", self._address, timeout_s)
-        self._gradient_group = GlooDDPProcessGroup(group, timeout_s)
-        return self._gradient_group
-
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
         """Opens encrypted point-to-point channels."""
         return ZmqP2PTransport(self.peers)
@@ -148,15 +139,11 @@ class GlooTransport:
 
     @property
     def bytes_sent(self) -> int:
-        """The payload bytes that this rank has sent for averaging, including DDP's gradients."""
-        if self._gradient_group is None:
-            return self._bytes_sent
-        return self._bytes_sent + self._gradient_group.bytes_sent
+        """The payload bytes that this rank has sent for averaging."""
+        return self._bytes_sent
 
     def leave(self, reason: str | None = None) -> None:
         """Closes the connections. The errors on other ranks quote `reason`. Idempotent."""
-        if self._gradient_group is not None:
-            self._gradient_group.leave()
         self._process_group.leave()
         self.peers.leave(reason)
 

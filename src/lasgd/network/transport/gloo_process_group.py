@@ -1,7 +1,7 @@
 """Wraps a Gloo process group with authentication, interruptible waits and a prompt shutdown.
 
 `GlooProcessGroup` opens its port with `listen`, and exchanges the ranks' addresses through a
-`TorchStore`. `GlooDDPProcessGroup` exposes a `GlooProcessGroup` to DistributedDataParallel.
+`TorchStore`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ import re
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeVar
 
@@ -24,10 +23,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.errors import PeerError
-from lasgd.network.rendezvous.rank_state_file import is_run_over
-from lasgd.network.transport.cost import ring_bytes_sent
 from lasgd.network.transport.peers import POLL_INTERVAL_S, Peers
 from lasgd.system import tcp
+from lasgd.system.launcher_protocol import is_run_over
 
 _creation_lock = threading.Lock()
 
@@ -213,7 +211,7 @@ class GlooProcessGroup:
         # in `abort` or in the destructor. So another thread must hold the last reference.
         references = [gloo]
         del gloo
-        release_process_group(references, abort=True)
+        release_process_group(references)
 
 
 def _proof(key: bytes, sender: int) -> bytes:
@@ -221,23 +219,17 @@ def _proof(key: bytes, sender: int) -> bytes:
     return hmac.digest(key, b"%d" % sender, "sha256")
 
 
-def release_process_group(references: list[Any], abort: bool = False) -> None:
+def release_process_group(references: list[Any]) -> None:
     """Destroys a process group on a helper thread, and waits at most a second for the thread.
 
-    `references` contains all references to the group, with the ProcessGroupGloo first so that it is
-    released last. Its destructor joins Gloo's threads, which need the GIL. Torch releases the GIL
-    only if the ProcessGroupGloo is the last reference; if DDP's Reducer were, the threads would
-    deadlock.
+    `references` has the only reference to the group, whose destructor joins Gloo's threads.
 
     The helper thread is joined at exit, because a thread that returns to a finalized interpreter
     can cause SIGABRT.
     """
 
     def release() -> None:
-        if abort:
-            references[0].abort()
-        while references:
-            references.pop()
+        references.pop().abort()
 
     thread = threading.Thread(target=release, name="lasgd-release-group", daemon=True)
     thread.start()
@@ -263,106 +255,3 @@ def first_line(error: Exception) -> str:
     # Source locations and addresses are in square brackets, the latter followed by a port.
     text = re.sub(r"\[[^\]]*\](:\d+)?:?\s*", "", text)
     return text.strip(" .")[:160] or type(error).__name__
-
-
-@dataclass(frozen=True)
-class PendingAllReduce:
-    """The handle of an asynchronous gradient all-reduce."""
-
-    work: dist.Work
-    tensor: Tensor
-    begin_s: float
-    timeout_s: float
-    is_payload: bool
-
-
-class GlooDDPProcessGroup:
-    """Exposes a Gloo process group to DDP, and converts its errors to PeerError."""
-
-    def __init__(self, connections: GlooProcessGroup, timeout_s: float):
-        rank = connections.peers.rank
-        world_size = connections.peers.world_size
-        self.bytes_sent = 0
-        """The gradient bytes that this rank has sent. The thread that waits for the all-reduces
-        updates this counter."""
-        self._connections = connections
-        self._world_size = world_size
-        self._timeout_s = timeout_s
-        self._context = f"rank {rank} of {world_size}"
-        self._backend = connections.gloo
-        self._group: dist.ProcessGroup | None = dist.ProcessGroup(
-            connections.store, rank, world_size
-        )
-        kind = dist.ProcessGroup.BackendType.GLOO
-        devices = ["cpu"]
-        if torch.cuda.is_available():
-            devices.append("cuda")
-        for device in devices:
-            self._group._register_backend(torch.device(device), kind, self._backend)
-        self._group._set_default_backend(kind)
-
-    @property
-    def process_group(self) -> dist.ProcessGroup:
-        """The process group for DistributedDataParallel. Raises PeerError after `leave`."""
-        if self._group is None:
-            raise PeerError(f"{self._context}: this rank has left the group")
-        return self._group
-
-    @property
-    def backend(self) -> dist.ProcessGroupGloo:
-        """The Gloo backend of `process_group`. Raises PeerError after `leave`."""
-        if self._backend is None:
-            raise PeerError(f"{self._context}: this rank has left the group")
-        return self._backend
-
-    def set_timeout(self, timeout_s: float) -> None:
-        """Sets the timeout of later collectives on `process_group`."""
-        self._timeout_s = timeout_s
-        gloo = self._connections.gloo
-        if gloo is not None:
-            # Older releases of PyTorch have only the private name.
-            set_timeout = getattr(gloo, "set_timeout", None) or gloo._set_default_timeout
-            set_timeout(timedelta(seconds=timeout_s))
-
-    def start_all_reduce(
-        self, tensor: Tensor, timeout_s: float, is_payload: bool = True
-    ) -> PendingAllReduce:
-        """Starts summing the tensor over all ranks, in place, and returns a handle."""
-        options = with_timeout(dist.AllreduceOptions(), timeout_s)
-        begin_s = time.perf_counter()
-        work = self._connections.start(
-            lambda gloo: gloo.allreduce([tensor], options),
-            f"all-reduce of {megabytes(tensor)}",
-            timeout_s,
-        )
-        return PendingAllReduce(work, tensor, begin_s, timeout_s, is_payload)
-
-    def wait_all_reduce(self, handle: PendingAllReduce) -> None:
-        """Waits for an all-reduce that `start_all_reduce` has started. Raises PeerError."""
-        operation = f"all-reduce of {megabytes(handle.tensor)} of gradients"
-        self._connections.wait_all([handle.work], operation, handle.begin_s, handle.timeout_s)
-        if handle.is_payload:
-            self.bytes_sent += ring_bytes_sent(handle.tensor.nbytes, self._world_size)
-
-    def wait_emulated_broadcast(self, n_bytes: int) -> None:
-        """Does nothing, because this group does not emulate a slow link."""
-
-    def failure(self, error: Exception, operation: str, elapsed_s: float) -> PeerError:
-        """Closes the group after `process_group` has raised `error`, and returns a PeerError."""
-        return self._connections.failure(error, operation, elapsed_s, self._timeout_s)
-
-    def check_peers(self) -> None:
-        """Closes the group and raises PeerError if another rank has reported a failure."""
-        peers = self._connections.peers
-        if peers.has_failure():
-            self.leave()
-            problem = "another rank has failed."
-            raise PeerError(f"{problem} {peers.wait_diagnosis(problem)}")
-
-    def leave(self) -> None:
-        """Closes the group. The connections stay open until DDP has released its reference too."""
-        references = [self._backend, self._group]
-        self._backend = self._group = None
-        if references[0] is not None:
-            release_process_group(references)
-        self._connections.leave()

@@ -18,7 +18,7 @@ from torch import Tensor
 from lasgd.errors import PeerError
 from lasgd.network.messaging.message_stream import Message
 from lasgd.network.transport.base import P2PMessage
-from lasgd.network.transport.peers import Peers
+from lasgd.network.transport.peers import Peers, as_bytes
 
 MAX_QUEUED_MESSAGES = 1000
 """Maximum number of messages that wait to be sent to a rank. Algorithms wait for replies, so one or
@@ -118,10 +118,3 @@ def _encode(values: Tensor | None, weight: float, tag: int, due_s: float) -> byt
         return _HEADER.pack(_DTYPES.index(None), weight, tag, due_s)
     header = _HEADER.pack(_DTYPES.index(values.dtype), weight, tag, due_s)
     return b"".join([header, as_bytes(values.contiguous())])
-
-
-def as_bytes(tensor: Tensor) -> memoryview:
-    """Returns a writable view of the bytes of a contiguous CPU tensor."""
-    if not tensor.numel():
-        return memoryview(bytearray())
-    return tensor.detach().view(-1).view(torch.uint8).numpy().data

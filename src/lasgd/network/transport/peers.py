@@ -11,7 +11,10 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor
 
 from lasgd.errors import PeerError, format_ranks
 from lasgd.network.messaging.message_stream import Message, Priority
@@ -279,3 +282,20 @@ class Peers:
     def _notice_channel(self, receiver: int) -> str:
         # One channel per receiver lets a rank close its channel and still send its last notices.
         return f"{self.channel} notices for {receiver}"
+
+
+def ring_bytes_sent(n_bytes: int, world_size: int) -> int:
+    """Returns the bytes that each rank sends in a ring all-reduce: 2 (n-1)/n of `n_bytes`."""
+    return 2 * (world_size - 1) * n_bytes // world_size
+
+
+def total_bytes(rows: Iterable[Any]) -> int:
+    """Returns the combined size of the tensors `rows`."""
+    return sum(row.nbytes for row in rows)
+
+
+def as_bytes(tensor: Tensor) -> memoryview:
+    """Returns a writable view of the bytes of a contiguous CPU tensor."""
+    if not tensor.numel():
+        return memoryview(bytearray())
+    return tensor.detach().view(-1).view(torch.uint8).numpy().data

@@ -13,11 +13,11 @@ from lasgd.network.messaging import interfaces
 from lasgd.network.messaging.messenger import Messenger
 from lasgd.network.messaging.secret import Secret
 from lasgd.network.messaging.sockets import format_address, parse_address
-from lasgd.network.rendezvous.rank_state_file import detail_level
 from lasgd.network.transport.base import Transport
 from lasgd.network.transport.gloo import GlooTransport
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.zeromq import ZmqTransport
+from lasgd.system.output import detail_level
 from lasgd.system.torch_distributed import gloo_build, require_gloo
 from lasgd.system.user_input import read_variable
 

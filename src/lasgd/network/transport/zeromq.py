@@ -13,18 +13,16 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Sequence
-from typing import NoReturn
 
 import torch
 from torch import Tensor
 
-from lasgd.errors import ConfigurationError, PeerError
+from lasgd.errors import PeerError
 from lasgd.network.messaging.message_stream import Priority
 from lasgd.network.transport.base import P2PTransport, Rows, Segment
-from lasgd.network.transport.cost import ring_bytes_sent, total_bytes
 from lasgd.network.transport.gloo_process_group import megabytes
-from lasgd.network.transport.p2p import ZmqP2PTransport, as_bytes
-from lasgd.network.transport.peers import Peers
+from lasgd.network.transport.p2p import ZmqP2PTransport
+from lasgd.network.transport.peers import Peers, as_bytes, ring_bytes_sent, total_bytes
 
 SEGMENTS = 4
 MIN_SEGMENT_BYTES = 2**14
@@ -119,13 +117,6 @@ class ZmqTransport:
         self._send_own_row(received)
         self._wait_rows(_GATHER, received)
         return self.peers.wait_sent()
-
-    def wait_gradient_group(self, timeout_s: float) -> NoReturn:
-        """Raises ConfigurationError, because DDP needs a torch process group."""
-        raise ConfigurationError(
-            'ddp=True needs Gloo, which does not encrypt. Pass transport="gloo" on all ranks and '
-            "let them connect directly, or remove ddp"
-        )
 
     def wait_p2p(self, timeout_s: float) -> P2PTransport:
         """Returns point-to-point channels over the same connections."""

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from lasgd.errors import ConfigurationError
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     PROGRESS_FILE,
     check_format,
     has_checkpoint,

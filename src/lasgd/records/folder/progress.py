@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 from lasgd.errors import ConfigurationError
 from lasgd.records.folder.lock import is_locked
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     PROGRESS_FILE,
     SETTINGS_FILE,
     STATE_FILE,

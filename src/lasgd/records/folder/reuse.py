@@ -9,7 +9,7 @@ from pathlib import Path
 from lasgd.errors import ConfigurationError
 from lasgd.records.folder.lock import lock_folder
 from lasgd.records.folder.progress import read_state
-from lasgd.records.folder.records import (
+from lasgd.records.folder.run_info import (
     PROGRESS_FILE,
     SETTINGS_FILE,
     STATE_FILE,

@@ -3,7 +3,8 @@
 Every release reads the folders of all earlier releases. A change to a file therefore raises
 `FORMAT_VERSION`, and the reader of that file converts the earlier versions.
 
-1   The files have no version. settings.json may have removed options (lab/recipe/stored_settings.py).
+1   The files have no version. settings.json may have removed options
+    (lab/recipe/stored_settings.py).
 2   The files state their version. A JSON Lines file has the version of status.json.
 
 Checkpoints travel between hosts without their folder, and have a version of their own.

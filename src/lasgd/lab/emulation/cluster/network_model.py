@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from lasgd.network.transport.cost import ring_all_reduce_s
+from lasgd.lab.emulation.cluster.cost import ring_all_reduce_s
 
 LinkId = tuple[str, int]
 """Identifies one direction of a rank's link: ("up", rank) or ("down", rank)."""

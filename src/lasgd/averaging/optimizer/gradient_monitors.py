@@ -1,0 +1,339 @@
+"""Observes the program's gradients for the facts that the update rule needs.
+
+ObjectiveMonitor   whether the optimizers follow several objectives, as in a GAN
+ClippingMonitor    by how much clipping shortens the steps of SGD
+GradientCounter    how often a parameter has a gradient
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import statistics
+import weakref
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.function import BackwardCFunction
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle, unserializable_hook
+
+from lasgd.averaging.optimizer.step_hooks import find_instances, optimizer_parameters
+from lasgd.system.devices import HostCopy
+
+WATCHED_PARAMETERS = 8
+"""This many parameters of each optimizer show which backward passes reach it."""
+
+
+class ObjectiveMonitor:
+    """Detects that some optimizers follow several objectives, as those of a GAN do.
+
+    Outer momentum is derived for the descent on one objective. The gradients of a game also rotate
+    around its equilibrium, and momentum turns that rotation into a growing oscillation. Source: G.
+    Gidel et al., "Negative Momentum for Improved Game Dynamics", arXiv 1807.04740.
+
+    These facts show several objectives. They follow from the program's code, so all ranks find
+    them.
+
+    - The optimizers take turns, with a backward pass between their steps.
+    - They step together, but their gradients were completed by different backward passes.
+    - Only some groups maximize.
+    - A function reverses the gradient that passes through it.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer]):
+        self._optimizers = optimizers
+        self._passes = BackwardPassProbe()
+        self._reversals = ReversalProbe()
+        self._turn: set[Optimizer] = set()  # the optimizers that have stepped in the current turn
+        # The latest turn of each optimizer that has ended, or else its current one.
+        self._turns: dict[Optimizer, set[Optimizer]] = {}
+        self._last_pass: dict[Optimizer, int] = {}  # that has reached it since its latest step
+        self._turn_pass: int | None = None  # that has completed the gradients of the current turn
+        self._handles: list[RemovableHandle] = []
+        for optimizer in optimizers if len(optimizers) > 1 else ():
+            self._watch(optimizer)
+        self.has_several = self._has_both_directions()
+        """Whether the optimizers are known to follow several objectives."""
+
+    def _watch(self, optimizer: Optimizer) -> None:
+        @unserializable_hook
+        def on_gradient(_: Tensor) -> None:
+            self._last_pass[optimizer] = torch._C._current_graph_task_id()
+
+        parameters = [each for group in optimizer.param_groups for each in group["params"]]
+        trained = [each for each in parameters if each.requires_grad]
+        for parameter in trained[:: 1 + len(trained) // WATCHED_PARAMETERS]:
+            self._handles.append(parameter.register_hook(on_gradient))
+
+    def record_step(self, optimizer: Optimizer) -> None:
+        """Records a step of `optimizer` whose gradients have been computed."""
+        if len(self._optimizers) > 1:
+            self._add_to_turn(optimizer)
+        is_reversed = self._reversals.has_found(optimizer)
+        self.has_several = is_reversed or self._take_turns() or self._has_both_directions()
+
+    def close(self) -> None:
+        """Removes the hooks. It is safe to call this more than once."""
+        self._reversals.close()
+        for handle in self._handles:
+            handle.remove()
+
+    def _add_to_turn(self, optimizer: Optimizer) -> None:
+        own_pass = self._last_pass.pop(optimizer, None)
+        has_other_pass = None not in (own_pass, self._turn_pass) and own_pass != self._turn_pass
+        if self._passes.has_run() or has_other_pass:
+            self._turns.update(dict.fromkeys(self._turn, self._turn))
+            self._turn = set()
+        self._turn_pass = own_pass
+        self._turn.add(optimizer)
+        self._turns.setdefault(optimizer, self._turn)
+
+    def _take_turns(self) -> bool:
+        # An optimizer may step less often than another, or be skipped by a GradScaler. Its latest
+        # turn then still has them all.
+        longest_turn = max(map(len, self._turns.values()), default=0)
+        return longest_turn < len(self._turns)
+
+    def _has_both_directions(self) -> bool:
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        return len({bool(group.get("maximize")) for group in groups}) > 1
+
+
+class BackwardPassProbe:
+    """Notices the backward passes of this process, without a hook on any of the program's tensors.
+
+    Autograd numbers its passes consecutively, but reveals a number only during that pass. So the
+    probe runs an empty pass of its own, which takes about 30 microseconds and uses no GPU.
+    """
+
+    def __init__(self) -> None:
+        self._number = -1  # of the probe's latest pass
+        with torch.inference_mode(False):
+            self._leaf = torch.zeros((), device="cpu", requires_grad=True)
+        self._leaf.register_hook(self._read_number)
+
+    def has_run(self) -> bool:
+        """Returns whether a backward pass has begun since the previous call."""
+        previous = self._number
+        torch.autograd.grad(self._leaf, self._leaf)
+        return self._number != previous + 1
+
+    def _read_number(self, gradient: torch.Tensor) -> None:
+        self._number = torch._C._current_graph_task_id()
+
+
+class ReversalProbe:
+    """Notices an autograd function that returns a negative multiple of the gradient it receives.
+
+    It only looks before steps 1, 2, 4, 8 and so on, and never synchronizes a GPU.
+    """
+
+    def __init__(self) -> None:
+        self._steps = Counter[Optimizer]()
+        self._has_found = False
+        self.cosines: deque[HostCopy] = deque()
+        """Between the gradients that each function has received and returned, while it looks."""
+        _observe_functions()
+        _looking.add(self)
+
+    def has_found(self, optimizer: Optimizer) -> bool:
+        """Counts a step, and returns whether any gradient has been reversed so far."""
+        while self.cosines and self.cosines[0].is_complete:
+            self._has_found |= float(self.cosines.popleft().wait()) < -0.999
+        self._steps[optimizer] += 1
+        self.close()
+        if (max(self._steps.values()) + 1).bit_count() == 1 and not self._has_found:
+            _looking.add(self)
+        return self._has_found
+
+    def close(self) -> None:
+        """Stops looking."""
+        _looking.discard(self)
+
+
+_looking: weakref.WeakSet[ReversalProbe] = weakref.WeakSet()
+
+
+@functools.cache
+def _observe_functions() -> None:
+    apply = BackwardCFunction.apply
+
+    def apply_and_compare(node: Any, *received: Any) -> Any:
+        result = apply(node, *received)
+        returned: Any = result[0] if isinstance(result, tuple) and result else result
+        if _looking and len(received) == 1 and _are_alike(received[0], returned):
+            first, second = (each.detach().flatten().float() for each in (received[0], returned))
+            cosine = first.dot(second) / (first.norm() * second.norm())
+            for probe in list(_looking):
+                probe.cosines.append(HostCopy(cosine))
+        return result
+
+    BackwardCFunction.apply = apply_and_compare  # pyright: ignore[reportAttributeAccessIssue]
+
+
+def _are_alike(first: Any, second: Any) -> bool:
+    """Returns whether two gradients are plain tensors of one shape, and have a direction."""
+    if not all(type(each) is Tensor and each.layout is torch.strided for each in (first, second)):
+        return False
+    is_vector = first.is_floating_point() and second.is_floating_point() and first.numel() > 1
+    return is_vector and (first.shape, first.device) == (second.shape, second.device)
+
+
+INTERVAL_STEPS = 4
+"""The steps from one measurement to the next."""
+MIN_TOLERANCE = 1e-4
+"""The relative rounding error of a norm that is summed in float32."""
+
+
+class ClippingMonitor:
+    """Measures by how much gradient clipping shortens the steps of SGD, without a GPU sync.
+
+    A rank's gradient has more noise than the mean gradient, so clipping its norm shortens it more
+    than it would under DDP. The program may clip with any function, so the monitor watches the
+    result:
+
+    - One gradient is measured after the backward pass and again at the step, which gives the
+      factor.
+    - The scale of a GradScaler is divided out.
+    - The program may divide gradients for other reasons. So the factor counts only if the norm of
+      all gradients is the same as in the previous measurement, which nothing but clipping
+      achieves.
+    - A step with a lower norm than its neighbour was not clipped. Its factor is that of the
+      program's own division, as by the number of accumulated batches, and is divided out too.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], clipped: Optimizer | None):
+        """Measures the factor for the optimizer `clipped`, and the norm over all `optimizers`."""
+        self.factor = 1.0
+        """The smaller of the factors by which clipping has divided the last two measured steps."""
+        self._optimizers = sorted(optimizers, key=lambda each: each is clipped)
+        self._scalers: list[torch.GradScaler] | None = None  # searched once, which takes long
+        self._steps = 0
+        self._hook: RemovableHandle | None = None
+        self._unclipped: tuple[Tensor, Tensor] | None = None  # a parameter, and its gradient's norm
+        self._in_flight: HostCopy | None = None
+        self._tolerance = MIN_TOLERANCE
+        self._previous_ratio = 1.0
+        self._previous_norm = math.nan
+        self._divisor = 1.0  # by which the program divides the gradients, apart from clipping
+
+    def measure(self) -> None:
+        """Measures the gradients, if that is due. Call it once they have been clipped."""
+        if self._unclipped is None:
+            return
+        parameter, unclipped = self._unclipped
+        self.close()
+        if parameter.grad is None:
+            return
+        ratio = unclipped / _norm([parameter.grad])
+        # The norm takes a pass over all gradients, which a program that does not clip is spared.
+        norm = torch.full_like(ratio, math.nan)
+        if self._previous_ratio > 1 and self._scalers is None:
+            self._scalers = find_instances(torch.GradScaler)
+        for scaler in self._scalers or ():
+            if (scale := getattr(scaler, "_scale", None)) is not None:  # `get_scale` synchronizes
+                ratio = ratio / scale.to(ratio.device)
+        if self._previous_ratio > 1:
+            norm = _norm([each.grad for each in self._with_gradients()])  # pyright: ignore
+        self._tolerance = max(MIN_TOLERANCE, torch.finfo(parameter.dtype).eps)
+        self._in_flight = HostCopy(torch.stack([ratio, norm]))
+
+    def step_done(self) -> None:
+        """Reads the latest measurement if it has arrived, and prepares the next one."""
+        if self._in_flight is not None and self._in_flight.is_complete:
+            ratio, norm = self._in_flight.wait().tolist()
+            self._in_flight = None
+            self._add_measurement(ratio, norm)
+
+        if self._steps % INTERVAL_STEPS == 0 and self._in_flight is None:
+            self.close()
+            if candidates := self._with_gradients():
+                # The output layer comes last, and its gradient is rarely zero.
+                self._hook = candidates[-1].register_post_accumulate_grad_hook(self._on_gradient)
+        self._steps += 1
+
+    def _add_measurement(self, ratio: float, norm: float) -> None:
+        # The divisor lasts, so the rounding of two clipped norms must never pass for a difference.
+        margin = 1 + 4 * self._tolerance
+        self.factor = 1.0
+        if math.isclose(norm, self._previous_norm, rel_tol=self._tolerance):
+            self.factor = max(1.0, min(ratio, self._previous_ratio) / self._divisor)
+        elif margin * norm < self._previous_norm:
+            self._divisor = max(1.0, ratio)
+        elif norm > margin * self._previous_norm:  # neither holds for a norm that is NaN
+            self._divisor = max(1.0, self._previous_ratio)
+        self._previous_ratio = ratio
+        self._previous_norm = norm
+
+    def close(self) -> None:
+        """Removes the hook of the measurement that is being prepared."""
+        if self._hook is not None:
+            self._hook.remove()
+        self._hook = None
+        self._unclipped = None
+
+    def _on_gradient(self, parameter: Tensor) -> None:
+        assert parameter.grad is not None
+        self._unclipped = parameter, _norm([parameter.grad])
+
+    def _with_gradients(self) -> list[Tensor]:
+        # The norm of a sharded gradient would need a collective.
+        return [
+            parameter
+            for parameter in optimizer_parameters(self._optimizers)
+            if parameter.requires_grad
+            and type(parameter.grad) is Tensor
+            and not parameter.grad.is_sparse
+        ]
+
+
+@torch.no_grad()
+def _norm(gradients: Sequence[Tensor]) -> Tensor:
+    """Returns the joint L2 norm as a float32 scalar, as `clip_grad_norm_` computes it."""
+    return torch.nn.utils.get_total_norm(gradients).float()
+
+
+RECENT_GRADIENTS = 7
+"""The number of recent intervals between a parameter's gradients that the estimate uses."""
+
+
+class GradientCounter:
+    """Tracks the parameters that have lacked a gradient in some step."""
+
+    def __init__(self) -> None:
+        self.probabilities: dict[int, float] = {}
+        """The probability of a gradient in a step, by the id of a parameter that has lacked one."""
+        # The recent numbers of steps between a parameter's gradients. The last is still growing.
+        self._intervals: dict[int, deque[int]] = {}
+
+    def count(self, parameters: Iterable[Tensor]) -> None:
+        """Counts a step of these parameters."""
+        for parameter in parameters:
+            key = id(parameter)
+            if parameter.grad is not None:
+                if key in self._intervals:
+                    self.probabilities[key] = _probability(self._intervals[key])
+                    self._intervals[key].append(1)
+            elif parameter.requires_grad:
+                intervals = self._intervals.setdefault(key, deque([1], RECENT_GRADIENTS))
+                intervals[-1] += 1
+                # No interval is complete yet, but the next gradient needs an estimate too.
+                if len(intervals) == 1:
+                    self.probabilities[key] = _probability(intervals)
+
+
+def _probability(intervals: Sequence[int]) -> float:
+    # Equal intervals are a schedule that all ranks follow. Under DDP, either all ranks would have a
+    # gradient or none, as for an ordinary parameter.
+    if len(intervals) > 1 and len(set(intervals)) == 1:
+        return 1.0
+    median = statistics.median_low(intervals)
+    if median == 1:
+        return 1.0
+    # The intervals are geometrically distributed, so (1 - probability) ** median = 1/2. Each
+    # distinct result needs a parameter group of its own, and rounding keeps them few.
+    return max(0.01, round(1 - 0.5 ** (1 / median), 2))
