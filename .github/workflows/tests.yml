@@ -49,7 +49,7 @@ jobs:
       - name: Run the fast tests of the library and the DDP class
         run: >
           python -m pytest -n 3 --dist worksteal -m "not slow"
-          tests/{algorithms,api,communication,core,ddp,runtime,storage}
+          tests/{algorithms,averaging,ddp,elastic,network,records}
 
   other-systems:
     strategy:

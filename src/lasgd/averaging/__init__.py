@@ -8,7 +8,7 @@ reducer         computes the mean of one round over the group
 placement       keeps the averages on the GPU or on the host
 
 interface/      the requests that an algorithm yields, and the status that ranks exchange
-state/          what all ranks agree on: the pace of the rounds and their wire format
+agreement/      what all ranks agree on: the pace of the rounds and their wire format
 model/          the replica: snapshots, merging a mean, writes by the script, divergence
 update_rule/    local hyperparameters and outer momentum
 optimizer/      hooks on the user's optimizers

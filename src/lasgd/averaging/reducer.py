@@ -1,7 +1,6 @@
 """Computes the mean of one round over the transport, in full precision or compressed.
 
-averaging/compression/compressed_all_reduce.py has the arithmetic of compressed rounds. This module
-moves
+compression/compressed_all_reduce.py has the arithmetic of compressed rounds. This module moves
 their data.
 """
 

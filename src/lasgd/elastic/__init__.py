@@ -6,7 +6,7 @@ run_files       the arguments `run` and `trackers`
 launcher_link   reports to `lasgd run --elastic`, and handles its signals
 
 loop/           one rank's run, which owns the `Averager`
-state/          the budget, the members and the samples, as all ranks agree on them
+progress/       the budget, the members and the samples, as all ranks agree on them
 data/           `batches`, `epochs` and the sampler
 lighthouse/     decides who the members are
 membership/     gives the members the same model after a change

@@ -12,8 +12,7 @@ To add a wire format:
  2. Add a row to `WIRE_FORMATS`. The `wire` option, the command line, the simulator, the state that
     a joining rank receives and the tests of all codecs take their names from there.
  3. Raise PROTOCOL_VERSION in network/messaging/protocol.py, because older ranks do not know the
-    name, and run
-    `python tests/test_wire_format.py`.
+    name, and run `python tests/test_wire_format.py`.
 
 The new format is used when it is asked for by name, with error feedback, like "int8". Only "sparse"
 changes how rounds work, and `wire="auto"` chooses among "fp32", "int8" and "sparse"

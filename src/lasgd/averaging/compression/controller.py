@@ -18,7 +18,7 @@ encrypting fp32 costs more than quantizing it, so an encrypted transport gets in
 
 A sparse round whose payload takes p steps wastes the share a / (a + p) of the link, and delays
 updates by a + p steps. The controller balances these costs with p = max(0.8 h, 4 min(a, sqrt(a))),
-which was fitted to a small language model in an experiment that is no longer stored.
+which was fitted to a small language model.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The requests that an algorithm's coroutines yield to their driver, and the responses.
 
 An algorithm consists of up to three generator-based coroutines: `compute`, `communicate`, and
-`exchange` for point-to-point messages. A driver (the runtime, the simulator or a test) executes
+`exchange` for point-to-point messages. A driver (an averager, the simulator or a test) executes
 each request and sends the response back. Failures are responses too: no exception is thrown into an
 algorithm.
 

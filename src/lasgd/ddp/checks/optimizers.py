@@ -82,7 +82,7 @@ class OptimizerWatch:
         self._watch = ChangeWatch(lambda: self._unstepped, ())
         self._changes = deque[set[int]](maxlen=3)
         self._updated_by_hand: set[Tensor] = set()
-        # These global hooks enclose an engine's hooks, which change the learning rate too.
+        # These global hooks enclose the averager's hooks, which change the learning rate too.
         uncompiled: Any = torch.compiler.disable
         self._hooks = (
             register_optimizer_step_pre_hook(uncompiled(self._before_step)),

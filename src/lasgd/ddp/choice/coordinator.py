@@ -1,8 +1,7 @@
 """Switches all ranks between exact DDP and averaging, at the same pass.
 
 decision.py has the states, and this module performs their transitions. A process has one
-coordinator
-for all its wrappers, because they share the link.
+coordinator for all its wrappers, because they share the link.
 """
 
 from __future__ import annotations

@@ -339,11 +339,11 @@ class _ZeroHooks:
 
 
 class _PartitionOptimizer(Optimizer):
-    """Shows ZeRO to the runtime as an ordinary optimizer of this rank's partitions.
+    """Shows ZeRO to the averager as an ordinary optimizer of this rank's partitions.
 
     ZeRO calls the program's optimizer once for each partition, and hides the others from it. One
     step of this class is a whole step of ZeRO, which ends by gathering the model's parameters. The
-    engine therefore applies corrections before the step.
+    averager therefore applies corrections before the step.
     """
 
     is_view = True
@@ -372,7 +372,7 @@ class _PartitionOptimizer(Optimizer):
                 self.state[alias] = inner.state[partition]
 
     def step(self, closure: Any = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Takes ZeRO's step with the hyperparameters that the runtime has given this optimizer."""
+        """Takes ZeRO's step with the hyperparameters that the averager has given this optimizer."""
         originals = []
         for own, group in zip(self.param_groups, self._zero.optimizer.param_groups, strict=False):
             changed = [key for key in group.keys() - {"params"} if own[key] is not group[key]]
