@@ -20,10 +20,11 @@ import lasgd
 from lasgd.averaging.model.recovery import PersistenceTest
 from lasgd.ddp.checks.lockstep import IterationTimes, Resumed, Status, find_disagreement
 from lasgd.ddp.checks.unlike_data import GradientComparison
+from lasgd.ddp.choice.background import LinkShare
 from lasgd.ddp.choice.coordinator import Coordinator
 from lasgd.ddp.choice.decision import IterationTimer
 from lasgd.ddp.choice.equalizing import wait_mean
-from lasgd.ddp.ranks.cluster import Cluster, LinkShare
+from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import AllReduceCost
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.ddp.wrappers import modes
@@ -111,8 +112,8 @@ def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
     monkeypatch, link_bytes_per_s, is_faster
 ):
     now_s = sent_bytes = 0.0
-    monkeypatch.setattr("lasgd.ddp.ranks.cluster.time.perf_counter", lambda: now_s)
-    monkeypatch.setattr("lasgd.ddp.ranks.cluster.limit_sending_rate", lambda *_: None)
+    monkeypatch.setattr("lasgd.ddp.choice.background.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr("lasgd.ddp.choice.background.limit_sending_rate", lambda *_: None)
     cluster = SimpleNamespace(
         is_fast=False, ring_size=2, nodes=[[0], [1]], cost=AllReduceCost(0, 1e5)
     )

@@ -11,7 +11,7 @@ import torch
 
 import lasgd
 from helpers import LIMIT_S, raise_any, small_model, train_step, until_finished, wait_all
-from lasgd.elastic.lighthouse.eviction import MembershipLease
+from lasgd.elastic.lighthouse.lease import MembershipLease
 from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.elastic.loop.leadership import Leadership
 from lasgd.network.messaging.secret import Secret

@@ -28,7 +28,7 @@ from torch import nn
 import lasgd
 import simulated_device
 from lasgd.averaging.model.replica import Replica
-from lasgd.ddp.choice import background as engine
+from lasgd.ddp.pauses import agreement
 from lasgd.ddp.wrappers.registration import current_coordinator
 from lasgd.network.rendezvous.broadcast import digest
 from lasgd.selftest.checks import observe_rounds
@@ -185,7 +185,7 @@ def shares_memory(width: int, bytes_per_parameter: float, used_share: float) -> 
     ballast_bytes = int(used_share * capacity_bytes) - script_bytes
     ballast = torch.empty(ballast_bytes, dtype=torch.uint8, device="cuda")
 
-    engine.IDLE_S = TIMEOUT_S
+    agreement.IDLE_S = TIMEOUT_S
     training = Training(width)
     training.step(3)
     training.count_rounds()

@@ -14,11 +14,12 @@ communicator's thread. `OptimizerHooks` makes the calls for a loop that cannot b
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -266,6 +267,24 @@ class Averager:
     def _advance(self) -> None:
         """Runs `compute` until it needs the next gradient or optimizer step."""
         self._request = next(self._compute)
+
+    @contextlib.contextmanager
+    def pause(self) -> Iterator[None]:
+        """Lets the block change the model between two steps, with `Replica.take_mean`.
+
+        Neither the write detector nor an optimizer takes that for a write of the script. Until the
+        next step, the optimizers' state suits the user's hyperparameters.
+        """
+        self.write_monitor.check()
+        if self.override is not None:
+            self.override.expect_corrections()
+            self.override.fit_moments()
+        try:
+            yield
+        finally:
+            self.write_monitor.accept()
+            if self.override is not None:
+                self.override.follow_corrections()
 
     def conditions(self) -> Conditions:
         """Returns the values that determine the hyperparameters of this rank's next local step."""

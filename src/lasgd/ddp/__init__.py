@@ -4,6 +4,7 @@
     patching        makes the replacements; `bootstrap/` repeats them in child processes
     wrappers/       the replacements
     choice/         switches all ranks between exact steps and averaging
+    pauses/         gives the program the mean when it evaluates or saves
     checks/         find the programs and the ranks for which averaging would be wrong
     reporting/      the statistics, the printed lines and the run folder
     ranks/          the machines, their link, and lasgd's connections between them

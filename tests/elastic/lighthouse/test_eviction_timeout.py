@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lasgd.elastic.lighthouse.eviction import MAX_EVICTION_S, EvictionTimeout
+from lasgd.elastic.lighthouse.lease import MAX_EVICTION_S, EvictionTimeout
 
 
 def measured(*round_trips_s: float) -> EvictionTimeout:

@@ -9,9 +9,9 @@ model. Two durations at different loads give a, and after that each duration giv
 the controller the same measurements, so they all choose the same. With F fragments, and rounds that
 are h steps apart, which by default follows their CPU time (round_plan.py):
 
-    b below 5 h, or below 0.67 a F      fp32
-    b up to 32 max(h, a)                int8
-    above                               sparse, so that the payload takes p steps
+    a + b below 5 h, or b below 0.67 a F   fp32
+    b up to 32 max(h, a)                   int8
+    above                                  sparse, so that the payload takes p steps
 
 Compression costs CPU time, so the busier the CPU is, the slower the link must be to justify it. But
 encrypting fp32 costs more than quantizing it, so an encrypted transport gets int8 from 5 / h on.

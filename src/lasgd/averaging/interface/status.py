@@ -396,7 +396,7 @@ class RankMetricField(IntEnum):
 
 OWNER_COLUMN = max(RankMetricField) + 1
 """The first of the columns that belong to the owner of an `Averager`. `attach` fills them with the
-rank's dataset and its `SamplerReport`."""
+rank's dataset and its `SamplerReport`, and the drop-in with its pauses."""
 
 NO_OWNER_COLUMNS = (0,) * 7
 

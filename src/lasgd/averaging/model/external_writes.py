@@ -225,6 +225,12 @@ class ExternalWrites:
             since_end = self._own if self.pending else ()
             return sorted({*self.too_late, *since_end})
 
+    def find_pending(self) -> set[str]:
+        """Returns the tensors with a single write that the latest mean lacks. Takes the lock."""
+        with self._store.lock:
+            self.collect()
+            return self.pending.difference(self._counters.written_parameters)
+
     def record_undone(self, name: str) -> None:
         """Records an undone write as `unmatched`, unless the leader has recently made one too."""
         if not self.has_leader_written:

@@ -8,6 +8,7 @@ The training thread owns x, and a background thread, the communicator, runs the 
     correct         r <- r + (m - s)           communicator, when m arrives
     merge           x <- x + r ;  r <- 0       training thread, between two optimizer steps
     hand over       copy x for the next s      training thread, after the merge
+    take the mean   r <- r + x - m ;  x <- m   training thread, while the rounds rest
     final average   x <- m                     both threads, once training has ended
 
 Why an outdated snapshot s is harmless, even if it is just the latest mean:
@@ -362,21 +363,22 @@ class Replica:
 
     # 3. Merge
 
-    def merge(self) -> None:
+    def merge(self, waits: bool = False) -> None:
         """Applies all pending corrections to the model: x <- x + r ;  r <- 0.
 
         Call it on the training thread, between two optimizer steps. Corrections that cannot be
         applied now stay pending for the next call. Only the end of a recovery may allocate tensors.
+        A call that `waits` takes the lock in any case, and also merges what was deferred.
         """
         store = self.store
         # Reading this without the lock is safe: a correction that is missed stays pending.
         if not any(entry.is_pending for entry in store.states):
             return
-        if not store.lock.acquire(blocking=False):
+        if not store.lock.acquire(blocking=waits):
             return
         try:
             self.writes.collect()
-            if not self._is_ready_to_merge():
+            if not self._is_ready_to_merge() or not (waits or self._may_merge):
                 return
             self.fences.before_training_access()
             self.writes.drop_outdated_corrections()
@@ -409,9 +411,8 @@ class Replica:
             return False
         if self.is_recovering:  # a part of the mean would mix good weights with bad ones
             return False
-        if self.writes.has_written_while_rejoining:  # the next snapshot starts another recovery
-            return False
-        return self._may_merge
+        # After such a write, the next snapshot starts another recovery.
+        return not self.writes.has_written_while_rejoining
 
     def merge_and_defer(self) -> None:
         """Merges now, and makes `merge` do nothing until the next call of this method."""
@@ -477,6 +478,36 @@ class Replica:
         for entry in entries:
             entry.copy_model(step)
         self.fences.after_training_access()
+
+    # A pause, on the training thread
+
+    def hand_over_rest(self) -> None:
+        """Merges, and copies every fragment whose copy is missing or outdated. It may block."""
+        self.merge(waits=True)
+        with self.store.lock:
+            step = self.counters.local_steps
+            self._copy(each for each in self.store.states if not each.has_copy(step))
+
+    @torch.no_grad()
+    def take_mean(self) -> None:
+        """Sets the model to the latest mean, while the rounds rest. Written tensors stay.
+
+        The difference becomes a correction, so the next merge gives this rank's progress back.
+        """
+        self.merge(waits=True)
+        store = self.store
+        fences = self.fences
+        pending = self.writes.find_pending()
+        kept = {slot.tensor() for slot in self.layout.slots if slot.name in pending}
+        with store.lock:
+            for entry in store.states:
+                fences.before_direct_access()
+                mean = store.latest_mean_of(entry.views.fragment)
+                entry.take_mean(mean, self.counters.local_steps, kept.__contains__)
+                fences.after_training_access()
+                fences.before_direct_access()  # a GPU may still be reading r from the host
+                entry.keep_progress()
+                fences.after_training_access()
 
     # Direct access, on the training thread
 

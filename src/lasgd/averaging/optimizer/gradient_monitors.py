@@ -295,7 +295,7 @@ class ClippingMonitor:
 def _norm(gradients: Sequence[Tensor]) -> Tensor:
     """Returns the joint L2 norm as a float32 scalar, as `clip_grad_norm_` computes it."""
     # In the drop-in, `get_total_norm` returns an estimate of DDP's norm instead.
-    norms = [norm.to(gradients[0].device) for norm in torch._foreach_norm(gradients)]
+    norms = [norm.to(gradients[0].device) for norm in torch._foreach_norm(list(gradients))]
     return torch.linalg.vector_norm(torch.stack(norms)).float()
 
 

@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
@@ -30,6 +31,7 @@ from lasgd.averaging.tensors.flat_layout import memory_key
 from lasgd.averaging.update_rule import families
 from lasgd.averaging.update_rule.hyperparameters import Conditions, Hyperparameters, derive_update
 from lasgd.errors import ConfigurationError
+from lasgd.system.torch_distributed import local_tensor
 
 MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
@@ -96,6 +98,8 @@ class HyperparameterOverride:
             for optimizer, family in self._families.items()
             if family is families.SCHEDULE_FREE
         }
+        self._moment_factors: dict[_GroupKey, float] = {}
+        self._are_moments_fitted = False
         # Clipping does not change the steps of an optimizer that normalizes them.
         self._clipped = next(filter(self._is_proportional, optimizers), None)
         self._clipping = ClippingMonitor(optimizers, self._clipped)
@@ -187,6 +191,32 @@ class HyperparameterOverride:
         for correction in self._schedule_free.values():
             correction.apply(self._read_conditions().cycle_steps)
 
+    def expect_corrections(self) -> None:
+        """Prepares `follow_corrections` for changes of the parameters outside a step boundary."""
+        self.follow_corrections()
+        for correction in self._schedule_free.values():
+            correction.save()
+
+    def fit_moments(self) -> None:
+        """Makes Adam's first moments suit the user's beta1, until the next local step.
+
+        The latest noisy gradient has a weight of 1 - 0.5 in a local moment, and not of 1 - 0.9.
+        Exact steps would follow that noise five times as far, from a checkpoint or after `close`.
+        """
+        if not self._are_moments_fitted:
+            self._scale_moments(is_fitted=True)
+
+    @torch.no_grad()
+    def _scale_moments(self, is_fitted: bool) -> None:
+        self._are_moments_fitted = is_fitted
+        for (optimizer, index), factor in self._moment_factors.items():
+            for parameter in optimizer.param_groups[index]["params"] if factor != 1 else ():
+                moment = optimizer.state.get(parameter, {}).get("exp_avg")
+                values = local_tensor(moment) if isinstance(moment, Tensor) else None
+                # A quantized moment stays as it is.
+                if type(values) is Tensor and values.is_floating_point():
+                    values.mul_(factor if is_fitted else 1 / factor)
+
     # Before a step
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
@@ -200,6 +230,8 @@ class HyperparameterOverride:
             return loss
 
         self.follow_corrections()
+        if self._are_moments_fitted:
+            self._scale_moments(is_fitted=False)
         if not has_closure(args, kwargs):
             self.objectives.record_step(optimizer)
         self._override(optimizer)
@@ -231,6 +263,8 @@ class HyperparameterOverride:
             if overrides and optimizer in self._unobserved:
                 overrides = {"lr": group["lr"]}
             values = {name: group[name] for name in overrides}
+            if "betas" in overrides:
+                self._moment_factors[key] = _moment_factor(group["betas"][0], overrides["betas"][0])
             group.update(overrides)
             originals.append((values, _read_rate(group)))
 
@@ -378,6 +412,11 @@ def has_low_precision(group: Hyperparameters) -> bool:
     elements = sum(p.numel() for p in trainable)
     low_precision_elements = sum(p.numel() for p in trainable if p.element_size() < 4)
     return 2 * low_precision_elements > elements
+
+
+def _moment_factor(user_beta: float, local_beta: float) -> float:
+    """Returns about the ratio of the latest gradient's weights, as a power of two to be undone."""
+    return 2.0 ** round(math.log2((1 - user_beta) / (1 - local_beta)))
 
 
 def describe_update(family: families.Family, group: Hyperparameters, conditions: Conditions) -> str:

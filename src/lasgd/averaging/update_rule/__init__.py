@@ -1,6 +1,6 @@
 """Turns the mean of local steps into an update like that of synchronous training.
 
-hyperparameters   the rule: everything that changes what is learned, with all its constants
+hyperparameters   the rule: local learning rate, momentum and decay, and the outer momentum
 families          which optimizer classes the rule treats alike
 latest_mean       applies the outer momentum
 scales            rescales the updates that compression would otherwise lose

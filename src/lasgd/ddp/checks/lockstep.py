@@ -133,8 +133,9 @@ GRACE_S = 20.0
 """The time in which the training thread must raise a failure, before the process is ended."""
 
 REMEDY = (
-    "Under averaging, weights and gradients differ slightly between ranks. All-reduce a value "
-    "before a decision depends on it, or set LASGD_DDP=exact"
+    "Under averaging, gradients, training losses and a moving average of the weights differ "
+    "slightly between ranks. All-reduce such a value before a decision depends on it, or set "
+    "LASGD_DDP=exact"
 )
 _ACTIONS = {"pass": "continues to train", "wrapper": "creates a new wrapper", "end": "has ended"}
 
@@ -220,7 +221,7 @@ class Lockstep:
         self._default_group = group_name(dist.group.WORLD)
         self._peers = peers
         self._own_timeout_s = timeout_s
-        self._wait_timeout_s = group_timeout_s(dist.group.WORLD)
+        self.wait_timeout_s = group_timeout_s(dist.group.WORLD)
         self._is_speaker = peers.rank in leaders
         self._ranks = {contact.name: rank for rank, contact in enumerate(peers.contacts)}
         peers.messenger.max_keepalive_s = KEEPALIVE_S
@@ -240,7 +241,7 @@ class Lockstep:
 
     @property
     def _timeout_s(self) -> float:
-        return self._own_timeout_s or self._wait_timeout_s
+        return self._own_timeout_s or self.wait_timeout_s
 
     def begin_averaging(self) -> None:
         """Notes that the ranks may decide differently from now on, and have no problem yet."""
@@ -258,7 +259,7 @@ class Lockstep:
         with self._changed:
             if status.event != "end":
                 # The program may have changed it.
-                self._wait_timeout_s = group_timeout_s(dist.group.WORLD)
+                self.wait_timeout_s = group_timeout_s(dist.group.WORLD)
                 self._calls.add_point()
             if status.event == "pass" and self._reported and self._peers.rank == 0:
                 status = status._replace(problem=self._reported)
@@ -282,7 +283,7 @@ class Lockstep:
             while self._pending > lead and not self.failure:
                 self._changed.wait_for(
                     lambda: all(self._queues.values()) or self.failure or self._lost(),
-                    timeout_s or self._wait_timeout_s,
+                    timeout_s or self.wait_timeout_s,
                 )
                 if all(self._queues.values()):
                     statuses = {rank: queue.popleft() for rank, queue in self._queues.items()}
@@ -333,7 +334,7 @@ class Lockstep:
         rank = next(rank for rank, queue in self._queues.items() if not queue)
         return (
             f"rank {rank} has not reached its next backward pass within the process group's "
-            f"timeout of {self._wait_timeout_s:g} s. See the log of that rank"
+            f"timeout of {self.wait_timeout_s:g} s. See the log of that rank"
         )
 
     # The watchdog thread

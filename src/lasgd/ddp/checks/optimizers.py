@@ -66,6 +66,8 @@ class OptimizerWatch:
         self.is_averaging = False
         self.is_in_step = False
         """Whether one of the wrappers' optimizers is stepping, and not running its closure."""
+        self.is_stepping = False
+        """The same, but also within the closure."""
         self._parameters = parameters
         self._on_step = on_step
         self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
@@ -127,7 +129,7 @@ class OptimizerWatch:
         record.first_pass = record.first_pass or self.passes
         self._has_changed |= self.is_averaging and optimizer not in self.averaged
         self._rates.before_step(optimizer)
-        self.is_in_step = True
+        self.is_in_step = self.is_stepping = True
         args, kwargs = wrap_closure(args, kwargs, self._run_closure)
         return self._collectives.before_step(optimizer, args, kwargs) or (args, kwargs)
 
@@ -140,13 +142,17 @@ class OptimizerWatch:
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         record = self._record(optimizer)
         if record.is_wrapped:
-            self.is_in_step = False
+            self.is_in_step = self.is_stepping = False
             self._skips.add_step(self.is_averaging)
             self._rates.after_step()
             self._collectives.after_step(optimizer)
             self._steps += optimizer in self.averaged
             record.steps += 1
             self._on_step(record.steps)
+
+    def count_steps(self, optimizer: Optimizer) -> int:
+        """Returns the steps that an optimizer of the wrappers has taken."""
+        return self._record(optimizer).steps
 
     def pop_status(self) -> Status:
         """Returns the status of a pass, with what has happened since the previous one."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -13,9 +11,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.averaging.agreement.run_state import RunState
 from lasgd.averaging.averager import Averager
-from lasgd.averaging.communicator import Rounds
 from lasgd.averaging.node_averager import NodeAverager
 from lasgd.averaging.node_group import MultiGpuNode, member_module
 from lasgd.averaging.optimizer.override import has_torch_step
@@ -27,46 +23,23 @@ from lasgd.averaging.optimizer.step_hooks import (
 from lasgd.averaging.round_options import RoundOptions, RuleOptions, wait_precisions
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.averaging.update_rule.families import VARIABLE, family_of
-from lasgd.ddp.checks.lockstep import Status
+from lasgd.ddp.checks.lockstep import Lockstep, Status
+from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.checks.unaveraged import ChangeWatch, read_buffer
 from lasgd.ddp.choice.reduction import Reduction
-from lasgd.ddp.ranks.cluster import Cluster, LinkShare
+from lasgd.ddp.pauses.agreement import PausingRunState
+from lasgd.ddp.pauses.pausing import Pauses
+from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.errors import ConfigurationError
+from lasgd.network.messaging.sockets import parse_address
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.gloo import GlooTransport
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.zeromq import ZmqTransport
 from lasgd.system.output import report
+from lasgd.system.tcp import limit_sending_rate
 from lasgd.system.timeouts import MAX_TIMEOUT_S
-from lasgd.system.torch_distributed import is_dtensor, local_tensor
-
-IDLE_S = 10.0
-IDLE_STEPS = 4
-"""Rounds pause when there was no step for IDLE_S, and for the duration of this many steps."""
-
-
-class RestingRounds(Rounds):
-    """Rounds that rest while the program evaluates, or has finished."""
-
-    def __init__(self, averager: Averager):
-        super().__init__(averager.reducer, averager.run_state)
-        self._stepped = threading.Condition()
-        self._stepped_s = time.perf_counter()
-
-    def resume(self, stepped_s: float) -> None:
-        """Records the time of the latest step. The training thread calls it."""
-        with self._stepped:
-            self._stepped_s = stepped_s
-            self._stepped.notify()
-
-    def wait_between_rounds(self) -> None:
-        """Blocks until the next step, if the latest one was long ago."""
-        idle_s = max(IDLE_S, IDLE_STEPS * self.replica.counters.step_s)
-        arrived_s = self.arrived_s or -math.inf
-        with self._stepped:
-            if arrived_s - self._stepped_s >= idle_s:
-                self._stepped.wait_for(lambda: arrived_s - self._stepped_s < idle_s)
-                self._due_s = None  # the rest is no part of the next round's duration
+from lasgd.system.torch_distributed import count_default_collectives, is_dtensor, local_tensor
 
 
 class BackgroundAveraging:
@@ -79,8 +52,9 @@ class BackgroundAveraging:
     def __init__(
         self,
         cluster: Cluster,
+        lockstep: Lockstep,
+        watch: OptimizerWatch,
         reductions: Sequence[Reduction],
-        optimizers: Sequence[Optimizer],
         say: Callable[[str], None],
         reason: str,
     ):
@@ -91,15 +65,16 @@ class BackgroundAveraging:
         self._first_line = [f"averaging in the background, because {reason}"]
         self._cluster = cluster
         self._say = say
+        optimizers = watch.averaged
         grid = reductions[0].grid
         self._model = model = _combine(reductions, optimizers)
         self._shards = _unwrap_shards(model)
-        self.averaged = [slot.tensor() for slot in FlatLayout(model, model.parameters()).slots]
+        layout = FlatLayout(model, model.parameters())
+        self.averaged = [slot.tensor() for slot in layout.slots]
         cluster.wait_broadcast(self.averaged, "the weights", grid and grid.ranks)
         peers = cluster.wait_new_peers(grid and grid.ranks)
         self.averager = averager = _wait_averager(cluster, peers, model, optimizers)
-        self.rounds = RestingRounds(averager)
-        averager.communicator.use(self.rounds)
+        self.pauses = Pauses(cluster, lockstep, watch, reductions, averager, layout)
         self.link_share = LinkShare(cluster, peers, grid.row.size() if grid else 1)
         self._is_link_faster = False
         # ZeRO copies its master weights to the model within the step.
@@ -117,7 +92,7 @@ class BackgroundAveraging:
             optimizers,
             self._before_step,
             self._after_step,
-            averager.write_monitor,
+            self,
             expects_backward=lambda: any(each.expects_pass for each in reductions),
         )
         if isinstance(averager, NodeAverager):
@@ -131,6 +106,7 @@ class BackgroundAveraging:
 
     def add_pass(self, status: Status) -> Status:
         """Returns the `status` of a pass with what the averaging has noticed."""
+        self.pauses.board.move(passes=1)
         problem = status.problem
         if failure := self.averager.lifecycle.failure:
             problem = f"averaging has stopped ({failure})"
@@ -168,10 +144,22 @@ class BackgroundAveraging:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
         self._say_first_line()
         self._hooks.remove()
-        self.rounds.resume(math.inf)
+        self.pauses.close()
         self.averager.close()
+        if self.averager.override is not None:
+            self.averager.override.fit_moments()
         # A GPU may still be merging from the buffers that are about to be freed.
         self.averager.replica.fences.wait_training_access()
+
+    def accept(self) -> None:
+        """Tells the write detectors that an optimizer may have changed the model."""
+        self.averager.write_monitor.accept()
+        if self.pauses.copies:
+            self.pauses.copies.accept()
+
+    def check(self) -> None:
+        """Tells the averager that the program may have changed the model."""
+        self.averager.write_monitor.check()
 
     def _before_step(self) -> None:
         averager = self.averager
@@ -193,7 +181,9 @@ class BackgroundAveraging:
             self._say_first_line()
         steps = averager.counters.local_steps
         self._is_link_faster |= self.link_share.add_step(steps, averager.group.bytes_sent)
-        self.rounds.resume(time.perf_counter())
+        if self.pauses.copies:
+            self.pauses.copies.accept()
+        self.pauses.board.move(passes=0)
 
 
 def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> Any:
@@ -279,7 +269,15 @@ def _wait_averager(
     if len(cluster.nodes) >= peers.world_size:
         group = RankGroup.from_transport(connect(peers, timeout_s))
         rule = RuleOptions(low_precision=wait_precisions(optimizers, group, timeout_s))
-        return Averager(model, optimizers, group, options, rule=rule, warn=report)
+        return Averager(
+            model,
+            optimizers,
+            group,
+            options,
+            create_run_state=PausingRunState,
+            rule=rule,
+            warn=report,
+        )
 
     node = MultiGpuNode(model, cluster.node_group, peers, timeout_s)
     group = node.wait_static_group(connect, timeout_s)
@@ -293,7 +291,80 @@ def _wait_averager(
         group,
         options,
         layout=FlatLayout(member_module(node)),
-        create_run_state=functools.partial(RunState, weights=weights),
+        create_run_state=functools.partial(PausingRunState, weights=weights),
         rule=RuleOptions(low_precision=node.wait_first("precisions", own)),
         warn=report,
     )
+
+
+MAX_DELAY = 0.04
+MIN_SHARE = 0.2
+MAX_SHARE = 0.85
+COLLECTIVE_BYTES = 500
+"""The bytes that a small collective sends per other rank, including the headers of its packets."""
+
+PROBE_INTERVAL_S = 30.0
+PROBE_STEPS = 64
+PROBE_SHARE = 16.0
+"""The limit would hide that the link has become faster. So the rounds may exceed the measured
+bandwidth by this factor for PROBE_STEPS, in which they adapt their format. That happens after at
+least PROBE_INTERVAL_S, and in at most a quarter of the steps."""
+
+
+class LinkShare:
+    """Limits the rate of the rounds, so that the program's own collectives do not wait behind them.
+
+    Let those collectives take the fraction p of the time on an idle link. If the rounds use the
+    fraction s of the bandwidth, the collectives take about p / (1 - s). They are therefore delayed
+    by MAX_DELAY of the total time at s = MAX_DELAY / (MAX_DELAY + p).
+    """
+
+    def __init__(self, cluster: Cluster, peers: Peers, columns: int = 1):
+        """The `columns` of a sharded model have their own rounds, and share the link equally."""
+        self._columns = columns
+        self._cluster = cluster
+        self._is_fast = cluster.is_fast
+        self._peers = peers
+        self._begin_s = self._probed_s = time.perf_counter()
+        self._earlier = count_default_collectives()
+        self._probe_bytes: int | None = None  # the bytes that had been sent when a probe began
+
+    def add_step(self, steps: int, sent_bytes: int) -> bool:
+        """Adapts the limit if that is due. Returns whether the link is faster than was measured."""
+        if self._is_fast:
+            return False
+        elapsed_s = time.perf_counter() - self._probed_s
+        phase = steps % (4 * PROBE_STEPS)
+        if phase == 0 and elapsed_s > PROBE_INTERVAL_S:
+            self._probe_bytes = sent_bytes
+            self._probed_s += elapsed_s
+            self._limit(PROBE_SHARE)
+        elif phase == PROBE_STEPS and self._probe_bytes is not None:
+            bytes_per_s = self._columns * (sent_bytes - self._probe_bytes) / elapsed_s
+            self._probe_bytes = None
+            self.update()
+            # A rate limiter passes bursts, so an unchanged link may seem somewhat faster.
+            return bytes_per_s > 1.5 * self._bytes_per_s
+        elif steps.bit_count() == 1:  # after 1, 2, 4, ... steps
+            self.update()
+        return False
+
+    def update(self) -> None:
+        """Adapts the limit to the link, and to the program's collectives so far."""
+        self._is_fast = self._cluster.is_fast
+        n_bytes = (count_default_collectives() - self._earlier) * COLLECTIVE_BYTES
+        busy_s = max(0, n_bytes) * (self._cluster.ring_size - 1) / self._bytes_per_s
+        program_share = busy_s / (time.perf_counter() - self._begin_s)
+        self._limit(min(MAX_SHARE, max(MIN_SHARE, MAX_DELAY / (MAX_DELAY + program_share))))
+
+    @property
+    def _bytes_per_s(self) -> float:
+        # A ring all-reduce sends every byte almost twice.
+        return self._cluster.cost.bytes_per_s * 2 * (1 - 1 / self._cluster.ring_size)
+
+    def _limit(self, share: float) -> None:
+        """Sets the limit, which takes a few milliseconds."""
+        addresses = [parse_address(contact.address) for contact in self._peers.contacts]
+        limit = share * self._bytes_per_s / (len(self._cluster.nodes) - 1) / self._columns
+        limit_sending_rate(addresses, min(limit, 2**31 - 1))
+        self._peers.messenger.max_relayed_bytes_per_s = limit

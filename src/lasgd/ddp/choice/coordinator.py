@@ -7,6 +7,7 @@ coordinator for all its wrappers, because they share the link.
 from __future__ import annotations
 
 import gc
+import sys
 import threading
 import time
 import weakref
@@ -111,7 +112,12 @@ class Coordinator:
 
     def wait_wrapper(self) -> None:
         """Waits until all nodes create a wrapper. Raises PeerError if a node does not."""
+        self._wait_last_mean()
         self._wait_reached(Status("wrapper"))
+
+    def _wait_last_mean(self) -> bool:
+        """Gives the models the mean before averaging ends. Returns whether it may end here."""
+        return not self.background or self.background.pauses.wait_last_mean()
 
     def _wait_reached(self, status: Status, timeout_s: float | None = None) -> None:
         self._lockstep.send(status)
@@ -135,7 +141,10 @@ class Coordinator:
             reduction.remove_hooks()
             self._reductions = [each for each in self._reductions if each is not reduction]
         # The garbage collector may also call this on one of the threads that would be joined.
-        if not self._reductions and not threading.current_thread().name.startswith("lasgd"):
+        if self._reductions or threading.current_thread().name.startswith("lasgd"):
+            return
+        # A program whose function ends with an exception does not wait for the other ranks.
+        if sys.exception() or self._wait_last_mean():
             self._stop_averaging()
             self._optimizers.release()
             self.gradients = None
@@ -426,7 +435,9 @@ class Coordinator:
         self.has_scaler = check.has_scaler
         self._earlier_saved_s = self.monitor.totals.saved_s
         self._optimizers.begin_averaging(found)
-        self.background = BackgroundAveraging(self.cluster, trained, found, self._say, reason)
+        self.background = BackgroundAveraging(
+            self.cluster, self._lockstep, self._optimizers, trained, self._say, reason
+        )
         self.monitor.averager = self.background.averager
         compared = [parameter for each in trained for parameter in each.compared]
         self.gradients = GradientComparison(
@@ -474,6 +485,8 @@ class Coordinator:
         if self._recorder:
             self._recorder.stop_logging()  # while the statistics are still those of the training
         try:
+            if not failure:
+                self._wait_last_mean()
             self._wait_reached(Status("end", failure), END_WAIT_S)
         finally:
             self._choice.move(Event.NEVER)

@@ -63,6 +63,21 @@ class Reduction:
         """Returns the buffers that the plain program keeps equal on all ranks."""
         return {}
 
+    def find_root(self) -> nn.Module:
+        """Returns the model itself, which `module` may refer to only weakly."""
+        return next(self.module.modules())
+
+    def find_copies(self) -> dict[Tensor, dict[int, Tensor]]:
+        """Returns where the model keeps the values of the ranks' `parameters`, if not in those."""
+        return {}
+
+    def find_model_weights(self) -> list[Tensor]:
+        """Returns the same memory as `find_copies`, divided into the model's own tensors."""
+        return []
+
+    def renew_gathered(self) -> None:
+        """Replaces what was gathered from the shards, which have changed. Collective over a row."""
+
     def remove_hooks(self) -> None:
         """Stops observing the backward passes."""
         self.expects_pass = False

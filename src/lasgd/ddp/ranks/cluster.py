@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
@@ -19,15 +18,13 @@ from lasgd.network.backend.rank_environment import Launch
 from lasgd.network.messaging import interfaces
 from lasgd.network.messaging.messenger import Contact, Messenger
 from lasgd.network.messaging.secret import Secret
-from lasgd.network.messaging.sockets import parse_address
 from lasgd.network.rendezvous.broadcast import wait_broadcast
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.selection import create_messenger
 from lasgd.network.transport.zeromq import ZmqTransport
-from lasgd.system.tcp import limit_sending_rate
 from lasgd.system.timeouts import MAX_TIMEOUT_S
-from lasgd.system.torch_distributed import count_default_collectives, gloo_build, group_timeout_s
+from lasgd.system.torch_distributed import gloo_build, group_timeout_s
 
 CONNECT_TIMEOUT_S = 10.0
 LAUNCHED_TIMEOUT_S = 60.0
@@ -45,6 +42,7 @@ class Cluster:
     def __init__(self, handshake: Handshake):
         """Measures the link and connects. Collective."""
         self.rank = dist.get_rank()
+        self._channels = 0
         self.cost = handshake.wait_cost()
         launch = Launch.from_environment()
         self.relay = launch.relay if launch else ""
@@ -153,6 +151,11 @@ class Cluster:
         # Writes to `data` do not make autograd reject a backward pass that is in progress.
         wait_broadcast(group, [tensor.data for tensor in tensors], MAX_TIMEOUT_S, source, what)
 
+    def new_channel(self) -> Peers:
+        """Returns all ranks on an unused channel. All ranks must call this in the same order."""
+        self._channels += 1
+        return self.peers.subgroup(range(self.peers.world_size), str(self._channels))
+
     def wait_new_peers(self, ranks: Sequence[int] | None) -> Peers:
         """Returns new connections to `ranks` or else all, which do not delay those of `peers`."""
         messenger = self._create_messenger()
@@ -173,74 +176,3 @@ def _wait_address(handshake: Handshake) -> str:
         if interfaces.is_loopback(own) and not interfaces.is_loopback(other):
             return interfaces.local_address(other)
     return own
-
-
-MAX_DELAY = 0.04
-MIN_SHARE = 0.2
-MAX_SHARE = 0.85
-COLLECTIVE_BYTES = 500
-"""The bytes that a small collective sends per other rank, including the headers of its packets."""
-
-PROBE_INTERVAL_S = 30.0
-PROBE_STEPS = 64
-PROBE_SHARE = 16.0
-"""The limit would hide that the link has become faster. So the rounds may exceed the measured
-bandwidth by this factor for PROBE_STEPS, in which they adapt their format. That happens after at
-least PROBE_INTERVAL_S, and in at most a quarter of the steps."""
-
-
-class LinkShare:
-    """Limits the rate of the rounds, so that the program's own collectives do not wait behind them.
-
-    Let those collectives take the fraction p of the time on an idle link. If the rounds use the
-    fraction s of the bandwidth, the collectives take about p / (1 - s). They are therefore delayed
-    by MAX_DELAY of the total time at s = MAX_DELAY / (MAX_DELAY + p).
-    """
-
-    def __init__(self, cluster: Cluster, peers: Peers, columns: int = 1):
-        """The `columns` of a sharded model have their own rounds, and share the link equally."""
-        self._columns = columns
-        self._cluster = cluster
-        self._peers = peers
-        self._begin_s = self._probed_s = time.perf_counter()
-        self._earlier = count_default_collectives()
-        self._probe_bytes: int | None = None  # the bytes that had been sent when a probe began
-
-    def add_step(self, steps: int, sent_bytes: int) -> bool:
-        """Adapts the limit if that is due. Returns whether the link is faster than was measured."""
-        if self._cluster.is_fast:
-            return False
-        elapsed_s = time.perf_counter() - self._probed_s
-        phase = steps % (4 * PROBE_STEPS)
-        if phase == 0 and elapsed_s > PROBE_INTERVAL_S:
-            self._probe_bytes = sent_bytes
-            self._probed_s += elapsed_s
-            self._limit(PROBE_SHARE)
-        elif phase == PROBE_STEPS and self._probe_bytes is not None:
-            bytes_per_s = self._columns * (sent_bytes - self._probe_bytes) / elapsed_s
-            self._probe_bytes = None
-            self.update()
-            # A rate limiter passes bursts, so an unchanged link may seem somewhat faster.
-            return bytes_per_s > 1.5 * self._bytes_per_s
-        elif steps.bit_count() == 1:  # after 1, 2, 4, ... steps
-            self.update()
-        return False
-
-    def update(self) -> None:
-        """Adapts the limit to the link, and to the program's collectives so far."""
-        n_bytes = (count_default_collectives() - self._earlier) * COLLECTIVE_BYTES
-        busy_s = max(0, n_bytes) * (self._cluster.ring_size - 1) / self._bytes_per_s
-        program_share = busy_s / (time.perf_counter() - self._begin_s)
-        self._limit(min(MAX_SHARE, max(MIN_SHARE, MAX_DELAY / (MAX_DELAY + program_share))))
-
-    @property
-    def _bytes_per_s(self) -> float:
-        # A ring all-reduce sends every byte almost twice.
-        return self._cluster.cost.bytes_per_s * 2 * (1 - 1 / self._cluster.ring_size)
-
-    def _limit(self, share: float) -> None:
-        """Sets the limit, which takes a few milliseconds."""
-        addresses = [parse_address(contact.address) for contact in self._peers.contacts]
-        limit = share * self._bytes_per_s / (len(self._cluster.nodes) - 1) / self._columns
-        limit_sending_rate(addresses, min(limit, 2**31 - 1))
-        self._peers.messenger.max_relayed_bytes_per_s = limit

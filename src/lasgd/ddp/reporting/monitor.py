@@ -29,6 +29,7 @@ class DdpStats:
     is_averaging: int = 0
     steps: int = 0
     averaged_steps: int = 0
+    pauses: int = 0
     elapsed_s: float = 0.0
     step_s: float = 0.0
     waited_s: float = 0.0

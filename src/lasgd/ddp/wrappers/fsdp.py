@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -185,6 +186,8 @@ class _ShardedModule:
             if "_lasgd_hooks" in vars(module):
                 module.reshard()  # pyright: ignore[reportCallIssue]
 
+    renew_gathered = reshard
+
     @torch._disable_dynamo
     def _before_forward(self, *_: Any) -> None:
         # Activation checkpointing repeats forward passes within the backward pass.
@@ -232,6 +235,7 @@ class _ShardedModule:
     def _wait_registered(self, entries: Sequence[Any]) -> ShardReduction:
         shards = [entry.sharded_param for entry in entries]
         reduction = ShardReduction(self._grid, self, self._modules, shards)
+        reduction.adapter = weakref.ref(self)
         reduction.first_forward_s = self._forward_s
         if self._reduction:
             self._reduction.remove_hooks()

@@ -37,6 +37,12 @@ SHARDING_HINT = (
     "LASGD_DDP=off. To resume without a shared folder, copy the checkpoint from the first machine "
     "(docs/how-to/sharded.md)"
 )
+REPLICAS_HINT = (
+    "the machines have trained slightly different weights. The model is their mean whenever the "
+    "program evaluates or saves it, but what a rank derives from its own weights, such as a moving "
+    "average, still differs. If that has failed the assertion, broadcast the value from rank 0, or "
+    "set LASGD_DDP=exact"
+)
 
 _coordinators: dict[Any, Coordinator] = {}
 """The coordinator of the default process group, by group, because a program may recreate it."""
@@ -97,6 +103,8 @@ def wait_ended() -> None:
         )
         if monitor.is_sharded and error and (is_suspect or is_out_of_memory(error)):
             report(SHARDING_HINT)
+        if isinstance(error, AssertionError) and monitor.totals.averaged_steps:
+            report(REPLICAS_HINT)
         coordinator.wait_closed(_describe_exit(coordinator.cluster.rank, error))
 
 

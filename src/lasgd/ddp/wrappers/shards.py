@@ -171,6 +171,7 @@ class ShardReduction(Reduction):
         self.gradient_bytes = round(self.gradient_bytes * grid.row.size() * share)
         self.obstacle = ""
         """Why the adapter cannot let these shards be averaged."""
+        self.adapter: weakref.ref[Any] | None = None
         self._comparison: Any = None
         self._is_check_due = False
         self._distributing_passes = 0  # in a row
@@ -184,6 +185,11 @@ class ShardReduction(Reduction):
     def read_drifting(self) -> set[Tensor]:
         """Returns the shards in which the replicas may differ."""
         return set(self.parameters if self.is_averaged or self.has_drifted else ())
+
+    def renew_gathered(self) -> None:
+        """Makes the adapter drop what it has gathered."""
+        if self.adapter is not None and (adapter := self.adapter()):
+            adapter.renew_gathered()
 
     def compare_gradients(self, parameters: Mapping[Tensor, Tensor]) -> None:
         """Looks for unlike data in the gradients of the values of `parameters`, by their keys.

@@ -10,6 +10,7 @@ import functools
 import inspect
 import math
 import re
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -252,6 +253,44 @@ def _describe_groups(grid: Grid) -> SimpleNamespace:
     )
 
 
+class _ZeroReduction(ShardReduction):
+    """The partitions of the master weights, of which the model has copies in its own precision."""
+
+    def __init__(self, grid: Grid, engine: Any, partitions: list[Tensor]):
+        super().__init__(grid, engine, engine.module, partitions)
+        self._zero = weakref.ref(engine.optimizer)
+        self._is_stage_3 = engine.zero_optimization_stage() == 3
+
+    def find_copies(self) -> dict[Tensor, dict[int, Tensor]]:
+        """Returns this rank's copies of its partitions, and in stages 1 and 2 of its machine's."""
+        zero: Any = self._zero()
+        cluster = self.coordinator.cluster
+        if zero is None:
+            return {}
+        if self._is_stage_3:
+            order = sorted(zero.sub_group_to_group_id, key=zero.sub_group_to_group_id.get)
+            copies = [{cluster.rank: zero.fp16_partitioned_groups_flat[index]} for index in order]
+        else:
+            node = next(node for node in cluster.nodes if cluster.rank in node)
+            groups = zero.parallel_partitioned_bit16_groups
+            copies = [dict(zip(node, group, strict=True)) for group in groups]
+        return dict(zip(self.parameters, copies, strict=True))
+
+    def find_model_weights(self) -> list[Tensor]:
+        """Returns the trained parameters, or in stage 3 this rank's parts of them."""
+        zero: Any = self._zero()
+        if not self._is_stage_3:
+            return [each for group in zero.bit16_groups for each in group]
+        parts = (each.ds_tensor for group in zero.fp16_groups for each in group)
+        return [each.detach().requires_grad_() for each in parts]
+
+    def renew_gathered(self) -> None:
+        """Gathers the small parameters again that stage 3 keeps whole."""
+        if self._is_stage_3 and (zero := self._zero()):
+            zero.checkpoint_event_prologue()
+            zero.checkpoint_event_epilogue()
+
+
 class _ZeroHooks:
     """Replaces the `step` of a ZeRO optimizer, which then owns this object.
 
@@ -265,7 +304,7 @@ class _ZeroHooks:
         # The class has the name of the program's optimizer, for the messages.
         kind: Any = type(type(zero.optimizer).__name__, (_PartitionOptimizer,), {})
         self._view = kind(zero)
-        self._reduction = ShardReduction(grid, engine, engine.module, self._view.aliases)
+        self._reduction = _ZeroReduction(grid, engine, self._view.aliases)
         grid.check.add(self)
         trained = [each for each in engine.module.parameters() if each.requires_grad]
         self._reduction.compare_gradients({each: each for each in trained})

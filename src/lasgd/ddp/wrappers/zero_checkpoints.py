@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.pauses import looks
 from lasgd.ddp.wrappers.shards import Grid
 
 STATES_KEY = "lasgd_client_states"
@@ -45,6 +46,7 @@ def _save(
     **kwargs: Any,
 ) -> Any:
     arguments = inspect.signature(original).bind(*args, **kwargs).arguments
+    looks.end(looks.begin(engine.module, looks.Look.SHARED))
     is_writer = dist.get_rank() == grid.ranks[0]
     if engine.use_node_local_storage():
         is_writer = _wait_first_in_folder(Path(arguments["save_dir"]), grid)

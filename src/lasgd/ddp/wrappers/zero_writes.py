@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.pauses import looks
 from lasgd.ddp.wrappers.shards import Grid, current_grid
 
 
@@ -44,6 +45,7 @@ def _construct(
     """Divides the `modifier_rank` into a machine, and a rank within each machine."""
     grid = current_grid()
     gathered.lasgd_machine = 0
+    gathered.lasgd_look = None
     if grid and modifier_rank:
         params = [params] if isinstance(params, Tensor) else list(params)
         if _select(params, grid):
@@ -55,9 +57,12 @@ def _construct(
 
 
 def _enter(gathered: Any, original: Callable) -> Any:
-    result = original(gathered)
     grid = current_grid()
-    for parameter in _select(gathered.params, grid) if grid and gathered.enabled else ():
+    parameters = _select(gathered.params, grid) if grid and gathered.enabled else []
+    # The look lasts until the exit, because the partitions must not change in between.
+    gathered.lasgd_look = looks.begin(None, looks.Look.SHARED) if parameters else None
+    result = original(gathered)
+    for parameter in parameters:
         # With one partition, ZeRO gathers nothing, and every write would be kept.
         if parameter.data_ptr() == parameter.ds_tensor.data_ptr():
             parameter.data = parameter.data.clone()
@@ -66,6 +71,7 @@ def _enter(gathered: Any, original: Callable) -> Any:
 
 def _exit(gathered: Any, original: Callable, *exception: Any) -> None:
     """Gives the other machines what the `modifier_rank` wrote, and undoes their own writes."""
+    looks.end(gathered.lasgd_look)
     grid = current_grid()
     if not (grid and gathered.enabled and gathered.src_rank is not None and exception[0] is None):
         return original(gathered, *exception)

@@ -7,9 +7,9 @@ Read the modules in this order:
 
     client                the rank's side of an elastic run
     membership_service    the lighthouse's side of an elastic run
-    process_table         the lighthouse's records of the processes and their heartbeats
+    process_table         records the heartbeats, and decides who has been silent for too long
     membership_messages   the requests and replies between the ranks and the lighthouse
-    eviction              how long a rank may be silent, and how it knows that it is still a member
+    lease                 how long a rank may be silent, and how it knows that it is still a member
 
 This is what happens when rank 2 of the members (0, 1, 2) is lost:
 

@@ -13,7 +13,7 @@ import threading
 import time
 from typing import Any
 
-from lasgd.elastic.lighthouse.eviction import MAX_EVICTION_S, EvictionTimeout, MembershipLease
+from lasgd.elastic.lighthouse.lease import MAX_EVICTION_S, EvictionTimeout, MembershipLease
 from lasgd.elastic.lighthouse.membership_messages import (
     MAX_OUTAGE_S,
     MODEL_LOST_MESSAGE,

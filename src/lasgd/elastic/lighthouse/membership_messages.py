@@ -16,7 +16,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from lasgd.elastic.lighthouse.eviction import MAX_EVICTION_S
+from lasgd.elastic.lighthouse.lease import MAX_EVICTION_S
 from lasgd.errors import PeerError
 from lasgd.network.messaging.messenger import Contact
 from lasgd.network.messaging.protocol import (

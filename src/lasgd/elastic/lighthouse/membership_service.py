@@ -29,7 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from lasgd.elastic.lighthouse.eviction import MIN_EVICTION_S
+from lasgd.elastic.lighthouse.lease import MIN_EVICTION_S
 from lasgd.elastic.lighthouse.membership_messages import MAX_RANKS, RankStatus, Versioned
 from lasgd.elastic.lighthouse.process_table import ProcessTable, RegisteredProcess
 from lasgd.errors import MalformedMessageError

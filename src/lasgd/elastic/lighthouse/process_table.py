@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from lasgd.elastic.lighthouse.eviction import MIN_EVICTION_S
+from lasgd.elastic.lighthouse.lease import MIN_EVICTION_S
 from lasgd.elastic.lighthouse.membership_messages import MAX_RANKS, RankStatus
 from lasgd.network.messaging.key_value_service import ReplyCallback, RequestRejected
 

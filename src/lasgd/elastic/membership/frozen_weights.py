@@ -28,7 +28,7 @@ from lasgd.averaging.interface.status import RankStatusField
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.averaging.tensors.model_reader import ModelReader
-from lasgd.elastic.lighthouse.eviction import MAX_EVICTION_S
+from lasgd.elastic.lighthouse.lease import MAX_EVICTION_S
 from lasgd.elastic.monitoring.component import RunComponent
 from lasgd.elastic.monitoring.stats import RankStatusHistory
 from lasgd.errors import ConfigurationError, LasgdError, MalformedMessageError, PeerError

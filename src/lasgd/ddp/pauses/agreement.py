@@ -1,0 +1,402 @@
+"""How the ranks agree on a pause: one cycle after all have reached it, the rounds rest.
+
+Every rank holds the latest mean with the same bits, in every wire format, so the ranks only have to
+agree on a round. No round can complete while one communicator rests, and each rests until its own
+ranks have moved on. A rank that looks late thus finds the mean that the first rank has taken.
+
+A pause is named by its position, the number of passes before it. A rank's *sources* are the ranks
+whose means make up its model, and it is their *client*. Usually that is only the rank itself. A
+follower of a DDP node has its leader, and a rank of ZeRO-1 or ZeRO-2 all ranks of its machine.
+Any rank may pause alone, so the `Board` has a thread for these messages outside of the rounds:
+
+    PAUSES   to all ranks    the sender waits for the mean of a position
+    HOLDS    to clients      the sender keeps that mean until they and itself have moved on
+    ASKS     to a source     for a piece of it
+    PASSED   to sources      the sender has moved on from a position at which any rank has paused
+    LEFT     to both         the sender has stopped averaging
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+import threading
+import time
+from collections.abc import Collection, Iterable, Sequence
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from lasgd.averaging.agreement.run_state import RunState
+from lasgd.averaging.averager import Averager
+from lasgd.averaging.communicator import Rounds
+from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
+from lasgd.averaging.interface.status import NO_OWNER_COLUMNS, OWNER_COLUMN
+from lasgd.averaging.tensors.flat_layout import ModelFragment
+from lasgd.ddp.pauses.statistics import RunningStatistics
+from lasgd.errors import PeerError
+from lasgd.network.messaging.protocol import require
+from lasgd.network.transport.peers import Peers, as_bytes
+
+TICK_S = 0.25
+LEAVE_WAIT_S = 2.0
+"""How long a source that leaves waits for its clients to leave too, or to take its mean."""
+_HEAD = struct.Struct("<BQQ")  # the kind, a position or a piece, and the number of written slots
+
+
+class _Kind(IntEnum):
+    PAUSES = 0
+    HOLDS = 1
+    ASKS = 2
+    PASSED = 3
+    LEFT = 4
+
+
+class HeldMean(NamedTuple):
+    """The description of the mean that a source holds."""
+
+    position: int = 0
+    written: Sequence[int] = ()
+    """The slots with a write of the program that the mean does not have yet."""
+    statistics: bytes = b""
+
+
+class Board:
+    """The state of the pauses, which the training thread, the communicator and a listener share."""
+
+    def __init__(
+        self,
+        peers: Peers,
+        averager: Averager,
+        pieces: Sequence[ModelFragment],
+        sources: Sequence[int],
+        clients: Collection[int],
+    ):
+        """`peers` has a channel of its own. A mean travels to the `clients` in these `pieces`."""
+        self.position = 1
+        self.sources = sources
+        self.failure = ""
+        """Why no further mean will arrive."""
+        self._peers = peers
+        self._averager = averager
+        self._pieces = pieces
+        self._ranks = {contact.name: rank for rank, contact in enumerate(peers.contacts)}
+        self._neighbors = {*sources, *clients} - {peers.rank}
+        self._changed = threading.Condition()  # guards everything below, and `position`
+        self._moved_s = self._needed_s = time.perf_counter()
+        self._paused_at = 0
+        self._wanted: set[int] = set()  # the positions whose mean is not held yet
+        self._unreported: set[int] = set()  # those of which the sources await PASSED
+        self._offers: dict[int, bytes] = {}  # the statistics of this rank or a client
+        self._means = dict.fromkeys(sources, HeldMean())
+        self._passed: dict[int, float] = {rank: 0 for rank in clients if rank != peers.rank}
+        self._served: dict[int, int] = {}  # the position of the mean that each client has taken
+        self._left: set[int] = set()
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._listen, name="lasgd-pauses", daemon=True)
+        self._thread.start()
+
+    # The training thread
+
+    def move(self, passes: int) -> None:
+        """Records a pass, or with 0 a step."""
+        with self._changed:
+            self.position += passes
+            self._moved_s = self._needed_s = time.perf_counter()
+            self._report_passed()
+            self._changed.notify_all()
+
+    def announce(self, statistics: bytes) -> None:
+        """Tells all ranks that this one pauses, with its running `statistics`."""
+        with self._changed:
+            self._paused_at = self.position
+            for rank in range(self._peers.world_size):
+                offer = statistics if rank == self.sources[0] else b""
+                if rank == self._peers.rank:
+                    self._add_pause(self.position, offer)
+                else:
+                    self._send([rank], _Kind.PAUSES, self.position, offer)
+            self._changed.notify_all()
+
+    def wait_means(self) -> dict[int, HeldMean] | None:
+        """Returns each source's mean for this position, or None after a round or a short time."""
+        with self._changed:
+            if self._find_missing():
+                self._changed.wait(TICK_S)
+            missing = self._find_missing()
+            for rank in filter(self._has_left, missing):
+                self.failure = self.failure or f"rank {rank} has stopped averaging"
+            return None if missing else dict(self._means)
+
+    def _find_missing(self) -> list[int]:
+        return [rank for rank, mean in self._means.items() if mean.position < self.position]
+
+    def wait_piece(self, source: int, index: int, dtype: torch.dtype, timeout_s: float) -> Tensor:
+        """Returns a piece of the mean that another rank holds. Raises PeerError."""
+        self._send([source], _Kind.ASKS, index)
+        name = self._peers.contacts[source].name
+        deadline_s = time.perf_counter() + timeout_s
+        while True:
+            has_left = self._has_left(source)  # a rank that leaves sends all pieces first
+            message = self._peers.messenger.wait_receive(
+                self._peers.channel, str(index), TICK_S, name
+            )
+            if message is not None:
+                break
+            if has_left or time.perf_counter() > deadline_s:
+                raise PeerError(f"rank {source} has not passed the mean on")
+        values = torch.empty(self._pieces[index].size, dtype=dtype, device="cpu")
+        require(message.size == values.nbytes, f"rank {source}", "its mean", "it has another size")
+        message.copy_to(as_bytes(values))
+        return values
+
+    def _has_left(self, rank: int) -> bool:
+        name = self._peers.contacts[rank].name
+        return rank in self._left or self._peers.messenger.link(name).has_exited
+
+    def serve_late_clients(self) -> None:
+        """Sends the held mean to the clients that may still look, before this rank leaves."""
+        held = self._means.get(self._peers.rank, HeldMean()).position
+
+        def find_late() -> list[int]:
+            waiting = (rank for rank, passed in self._passed.items() if passed <= held)
+            return [rank for rank in waiting if self._served.get(rank, 0) < held]
+
+        with self._changed:
+            # This rank needs nothing more, and a source that leaves too must not wait for it.
+            self._send(set(self.sources), _Kind.PASSED, self.position + 1)
+            self._changed.wait_for(lambda: not find_late(), LEAVE_WAIT_S)
+            late = find_late() if held >= self.position else []
+        for rank in late:
+            for index in range(len(self._pieces)):
+                is_sent = self._send_piece(rank, index)
+                while not is_sent.wait(TICK_S):
+                    if self._has_left(rank) or self._is_silent(rank):
+                        break
+
+    def _is_silent(self, rank: int) -> bool:
+        name = self._peers.contacts[rank].name
+        return self._peers.messenger.link(name).stalled_s > LEAVE_WAIT_S
+
+    def close(self) -> None:
+        """Releases the communicator, and stops answering."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+        self._send(self._neighbors, _Kind.LEFT)
+        # A message to itself wakes the listener.
+        self._peers.messenger.send(self._peers.messenger.contact.name, self._peers.channel, "", b"")
+        self._thread.join()
+
+    # The communicator
+
+    def read_status(self) -> tuple[int, int, bytes]:
+        """Returns the first position that wants a mean, the position reached, and statistics."""
+        with self._changed:
+            self._changed.notify_all()  # a rank that pauses merges after every round
+            wanted = min(self._wanted, default=0)
+            # A rank that has only just made its pass has yet to step, and may pause too.
+            is_idle = time.perf_counter() - self._moved_s > self._averager.counters.step_s
+            has_settled = is_idle or self._paused_at == self.position
+            return wanted, self.position - (not has_settled), self._offers.get(wanted, b"")
+
+    def wait_holding(self, mean: HeldMean) -> None:
+        """Offers a `mean`, and blocks for as long as this rank or a client may still take it."""
+        with self._changed:
+            self._add_mean(self._peers.rank, mean)
+            slots = struct.pack(f"<{len(mean.written)}Q", *mean.written)
+            content = slots + mean.statistics
+            self._send(self._passed, _Kind.HOLDS, mean.position, content, len(mean.written))
+            self._changed.notify_all()
+            self._changed.wait_for(
+                lambda: (
+                    self._is_closed or min([self.position, *self._passed.values()]) > mean.position
+                )
+            )
+
+    def wait_needed(self, since_s: float) -> bool:
+        """Blocks until a step or a pause has followed `since_s`. Returns whether it has blocked."""
+
+        def is_needed() -> bool:
+            return self._is_closed or bool(self._wanted) or self._needed_s > since_s
+
+        with self._changed:
+            must_wait = not is_needed()
+            self._changed.wait_for(is_needed)
+            return must_wait
+
+    # The listener
+
+    def _listen(self) -> None:
+        messenger = self._peers.messenger
+        while not self._is_closed:
+            message = messenger.wait_receive(self._peers.channel, "", TICK_S)
+            try:
+                if message is not None and message.size:
+                    self._receive(self._ranks[message.source], bytes(message))
+                failure = self._averager.lifecycle.failure
+            except (PeerError, struct.error) as error:
+                failure = error
+            if failure and not self.failure:
+                self.failure = f"averaging has stopped ({failure})"
+                self._send(self._neighbors, _Kind.LEFT)
+
+    def _receive(self, rank: int, payload: bytes) -> None:
+        kind, number, slots = _HEAD.unpack_from(payload)
+        content = payload[_HEAD.size :]
+        if kind == _Kind.ASKS:
+            require(number < len(self._pieces), f"rank {rank}", "its request", "no such piece")
+            self._send_piece(rank, number)
+        with self._changed:
+            if kind == _Kind.PAUSES:
+                self._add_pause(number, content)
+            elif kind == _Kind.HOLDS and rank in self._means:
+                written = struct.unpack_from(f"<{slots}Q", content)
+                self._add_mean(rank, HeldMean(number, written, content[8 * slots :]))
+            elif kind == _Kind.ASKS and number == len(self._pieces) - 1:
+                self._served[rank] = self._means[self._peers.rank].position
+            elif kind == _Kind.PASSED and rank in self._passed:
+                self._passed[rank] = max(self._passed[rank], number)
+            elif kind == _Kind.LEFT:
+                self._left.add(rank)
+                if rank in self._passed:
+                    self._passed[rank] = math.inf
+            self._changed.notify_all()
+
+    def _send_piece(self, rank: int, index: int) -> threading.Event:
+        store = self._averager.replica.store
+        values = store.wait_mean_on_host(store.latest_mean_of(self._pieces[index]))
+        name = self._peers.contacts[rank].name
+        return self._peers.messenger.send(name, self._peers.channel, str(index), as_bytes(values))
+
+    # Under the lock
+
+    def _add_pause(self, position: int, statistics: bytes) -> None:
+        if position > self._means[self._first_source].position:
+            self._wanted.add(position)
+            if statistics:
+                self._offers.setdefault(position, statistics)
+        self._unreported.add(position)
+        self._report_passed()
+
+    def _add_mean(self, source: int, mean: HeldMean) -> None:
+        self._means[source] = mean
+        if source == self._first_source:
+            self._wanted = {each for each in self._wanted if each > mean.position}
+            self._offers = {key: each for key, each in self._offers.items() if key in self._wanted}
+
+    @property
+    def _first_source(self) -> int:
+        """The rank whose rounds this board follows."""
+        return self._peers.rank if self._peers.rank in self._means else self.sources[0]
+
+    def _report_passed(self) -> None:
+        if self._unreported and min(self._unreported) < self.position:
+            self._unreported = {each for each in self._unreported if each >= self.position}
+            self._send(self.sources, _Kind.PASSED, self.position)
+
+    def _send(
+        self, ranks: Iterable[int], kind: _Kind, number: int = 0, rest: bytes = b"", slots: int = 0
+    ) -> None:
+        payload = _HEAD.pack(kind, number, slots) + rest
+        for rank in ranks:
+            if rank != self._peers.rank:
+                name = self._peers.contacts[rank].name
+                self._peers.messenger.send(name, self._peers.channel, "", payload)
+
+
+WANTED, REACHED, HAS_STATISTICS = range(OWNER_COLUMN, OWNER_COLUMN + 3)
+"""The columns of the header that carry `Board.read_status`."""
+
+IDLE_S = 10.0
+IDLE_STEPS = 4
+"""Rounds also rest when there was no step for IDLE_S, and for the duration of this many steps."""
+
+
+class PausingRunState(RunState):
+    """Counts the rounds of a pause."""
+
+    __slots__ = ("_counted", "_target", "completed", "offering")
+
+    def __init__(self, *arguments: Any, **options: Any):
+        super().__init__(*arguments, **options)
+        self.completed = 0
+        """The position whose cycle has ended with the latest round, or 0."""
+        self.offering: list[int] = []
+        """The members that have running statistics of that position."""
+        self._target = 0
+        self._counted = 0
+
+    def _update(self, table: np.ndarray) -> None:
+        has_fragment = not self.scales.are_outdated
+        super()._update(table)
+        target = _find_reached(table)
+        # Until a write or a recovery is over, the latest mean may be that of other weights.
+        membership = self.membership
+        is_busy = membership.unhealthy or membership.some_lack_mean
+        if target != self._target or is_busy or self.writes.leader is not None:
+            self._counted = 0
+        if target and not is_busy and self.writes.leader is None:
+            self._counted += has_fragment
+        self._target = target
+        self.completed = target if self._counted >= self.round_format.controller.fragments else 0
+        if self.completed:
+            offers = (table[:, WANTED] == target) & (table[:, HAS_STATISTICS] > 0)
+            self.offering = [self.members[row] for row in offers.nonzero()[0]]
+
+    def _is_urgent(self, table: np.ndarray) -> bool:
+        return bool(_find_reached(table))
+
+
+def _find_reached(table: np.ndarray) -> int:
+    """Returns the first position that wants a mean, if all ranks have reached it, or else 0."""
+    wanted = int(min(filter(None, table[:, WANTED].tolist()), default=0))
+    return wanted if wanted and table[:, REACHED].min() >= wanted else 0
+
+
+class PausingRounds(Rounds):
+    """Rounds that rest while the program evaluates or saves, or has finished."""
+
+    def __init__(self, averager: Averager, board: Board, statistics: RunningStatistics):
+        super().__init__(averager.reducer, averager.run_state)
+        assert isinstance(averager.run_state, PausingRunState)
+        self._plan = averager.run_state
+        self._board = board
+        self._statistics = statistics
+        self._status = 0, 0, b""
+
+    def wait_between_rounds(self) -> None:
+        """Holds the mean of a pause, or blocks until the next step if the latest was long ago."""
+        has_rested = bool(self._plan.completed)
+        if has_rested:
+            self._board.wait_holding(self._wait_held_mean())
+        idle_s = max(IDLE_S, IDLE_STEPS * self.replica.counters.step_s)
+        has_rested |= self._board.wait_needed((self.arrived_s or -math.inf) - idle_s)
+        if has_rested:
+            self._due_s = None  # the rest is no part of the next round's duration
+        # Before the snapshot, which then has all that a rank has handed over when it is ready.
+        self._status = self._board.read_status()
+
+    def wait_mean(self, request: AllReduceMean) -> AllReduceResult:
+        """Runs one round, with this rank's part in the pauses."""
+        wanted, reached, statistics = self._status
+        columns = wanted, reached, bool(statistics), *NO_OWNER_COLUMNS[3:]
+        return self._wait_all_reduce(request, columns, self.timeout_s)
+
+    def _wait_held_mean(self) -> HeldMean:
+        group = self.reducer.group
+        offering = self._plan.offering
+        statistics = b""
+        if offering:
+            own = self._status[2] if group.rank in offering else b""
+            total = self._statistics.share(own, len(offering), group.rank == offering[0])
+            header = torch.zeros(group.world_size, 1, dtype=torch.float64, device="cpu")
+            group.wait_all_reduce(header, total, self.timeout_s)
+            statistics = total.numpy().tobytes()
+        pending = self.replica.writes.find_pending()
+        slots = self.replica.layout.slots
+        written = [index for index, slot in enumerate(slots) if slot.name in pending]
+        return HeldMean(self._plan.completed, written, statistics)

@@ -1,0 +1,246 @@
+"""The training thread's part of a pause: it hands its model over, waits, and takes the mean.
+
+A pause never raises a failure of the averaging, because that would cost the checkpoint that a
+program saves when another rank has crashed. The next pass reports the failure.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from lasgd.averaging.averager import Averager
+from lasgd.averaging.model.write_detector import WriteDetector
+from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
+from lasgd.ddp.checks.lockstep import Lockstep
+from lasgd.ddp.checks.optimizers import OptimizerWatch, select
+from lasgd.ddp.choice.reduction import Reduction
+from lasgd.ddp.pauses.agreement import Board, HeldMean, PausingRounds
+from lasgd.ddp.pauses.looks import Looks
+from lasgd.ddp.pauses.statistics import RunningStatistics
+from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.errors import PeerError
+from lasgd.system.devices import is_capturing
+from lasgd.system.output import report
+
+PIECE_ELEMENTS = 2**22
+"""A mean travels within a machine in pieces of about this size, which bounds the memory."""
+
+
+class Pauses:
+    """Gives the models of one averaging their mean. Only the training thread calls it."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        lockstep: Lockstep,
+        watch: OptimizerWatch,
+        reductions: Sequence[Reduction],
+        averager: Averager,
+        layout: FlatLayout,
+    ):
+        """`layout` has the averaged tensors, which a follower's `averager` does not know."""
+        self._rank = cluster.rank
+        self._lockstep = lockstep
+        self._watch = watch
+        self._reductions = reductions
+        self._coordinator = reductions[0].coordinator
+        self._averager = averager
+        self._layout = layout
+        self._node = next(node for node in cluster.nodes if cluster.rank in node)
+        self._taken_at = self._refreshed_at = self._steps
+        self._has_reported = False
+
+        self._pieces = layout.cut(math.ceil(layout.size / PIECE_ELEMENTS))
+        copies = self._find_copies()
+        sources = sorted({rank for each in copies.values() for rank in each}) or [self._rank]
+        is_leader = averager.is_member and not reductions[0].grid
+        clients = self._node if is_leader or len(sources) > 1 else []
+        self.board = Board(cluster.new_channel(), averager, self._pieces, sources, clients)
+        self.copies = self._watch_copies() if copies else None
+        """Finds the program's writes to weights that are not the averaged tensors themselves."""
+
+        roots = {each.find_root(): each for each in reductions}
+        self._statistics = RunningStatistics(roots)
+        averager.communicator.use(PausingRounds(averager, self.board, self._statistics))
+        clocks = {}
+        for root, reduction in roots.items():
+            own = select(reduction.parameters, averager.optimizers)
+            clocks[root] = functools.partial(self._count_steps, own, self._count_steps(own))
+        self._looks = Looks(clocks, self)
+
+    def _count_steps(self, optimizers: Sequence[Optimizer], first: int = 0) -> int:
+        return max(map(self._watch.count_steps, optimizers)) - first
+
+    @property
+    def _steps(self) -> int:
+        return sum(map(self._watch.count_steps, self._averager.optimizers))
+
+    def _find_copies(self) -> dict[Tensor, Mapping[int, Tensor]]:
+        """Returns for each averaged tensor where the model keeps the mean of each source."""
+        if not self._averager.is_member:
+            return {slot.tensor(): {self._node[0]: slot.values()} for slot in self._layout.slots}
+        return {key: each for one in self._reductions for key, each in one.find_copies().items()}
+
+    def _watch_copies(self) -> WriteDetector:
+        if not self._averager.is_member:
+            return WriteDetector(self._layout)
+        holder: Any = nn.Module()
+        tensors = (each for one in self._reductions for each in one.find_model_weights())
+        holder._parameters.update({str(index): each for index, each in enumerate(tensors)})
+        return WriteDetector(FlatLayout(holder))
+
+    def close(self) -> None:
+        """Stops watching the program and answering the other ranks."""
+        self._looks.close()
+        self.board.close()
+
+    # A pause
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether the weights may change now."""
+        is_in_backward = torch._C._current_graph_task_id() != -1
+        is_recorded = torch.jit.is_tracing() or torch._C._are_functorch_transforms_active()
+        if is_in_backward or is_recorded or self._watch.is_stepping:
+            return False
+        return self._averager.has_started and not is_capturing(self._layout.device)
+
+    def wait_mean(self, is_shared: bool) -> None:
+        """Gives the model the mean, unless it has it.
+
+        If the look `is_shared` by the ranks of a sharded model, they also renew what they have
+        gathered. That is a collective, which a rank that looks alone must not begin.
+        """
+        steps = self._steps
+        if self._taken_at != steps and self._wait_taken():
+            self._taken_at = steps
+            self._coordinator.monitor.totals.pauses += 1
+        if self._refreshed_at != steps and (is_shared or len(self._node) == 1):
+            self._refreshed_at = steps
+            for reduction in self._reductions:
+                reduction.renew_gathered()
+
+    def wait_last_mean(self) -> bool:
+        """Pauses before averaging ends, and returns whether that is possible now.
+
+        Afterwards, the other ranks can take the mean without this one.
+        """
+        if not self._looks.watches(None) or not self.is_possible:
+            return not self._averager.has_started
+        self._looks.is_inside = True
+        try:
+            self._has_reported = True  # the program has not asked for the mean
+            self.wait_mean(is_shared=False)
+            if self._wait_held(hands_over=False):
+                self.board.serve_late_clients()
+        finally:
+            self._looks.is_inside = False
+        return True
+
+    @torch.inference_mode(False)
+    @torch.no_grad()
+    def _wait_taken(self) -> bool:
+        averager = self._averager
+        written = self._find_written()
+        if written is None:
+            return False
+        # A backward pass that is still to come must not be rejected.
+        tensors = tuple(slot.tensor() for slot in self._layout.slots)
+        unnoticed = torch.autograd._unsafe_preserve_version_counter(tensors)
+        with self._coordinator.timer.waiting(), unnoticed, averager.pause():
+            means = self._wait_held(hands_over=averager.is_member)
+            if means and averager.is_member:
+                averager.replica.take_mean()
+            has_mean = bool(means) and self._wait_copied(means, written)
+        if self.copies and means:
+            self.copies.accept()
+        return has_mean
+
+    def _find_written(self) -> list[TensorSlot] | None:
+        """Returns the copies that the program has written since its step, which keep their values.
+
+        Returns None if it has put another model in place, such as a moving average or its best one.
+        """
+        slots = self._layout.slots
+        tensors = (slot.tensor() for slot in slots)
+        found = [(each.device, each.dtype, each.numel()) for each in tensors]
+        for slot, (device, dtype, size) in zip(slots, found, strict=True):
+            is_alike = dtype.to_real() == slot.dtype and device == slot.device
+            if not is_alike or size * (1 + dtype.is_complex) != slot.shape.numel():
+                return None
+
+        recurring = self._averager.conditions().written
+        written = []
+        for detector in filter(None, (self._averager.replica.writes.detector, self.copies)):
+            written = [slot for slot in detector.wait_changed() if slot.name not in recurring]
+            if 2 * sum(slot.shape.numel() for slot in written) >= detector.layout.size:
+                return None
+        return written if self.copies else []
+
+    def _wait_held(self, hands_over: bool) -> dict[int, HeldMean]:
+        """Waits until all sources hold the mean of this position. Empty if they never will."""
+        replica = self._averager.replica
+        deadline_s = time.perf_counter() + self._lockstep.wait_timeout_s
+        if hands_over:
+            replica.hand_over_rest()
+        self.board.announce(self._statistics.read())
+        while (means := self.board.wait_means()) is None:
+            problem = self._lockstep.failure or self.board.failure
+            if time.perf_counter() > deadline_s:
+                problem = "another rank has not come this far within the process group's timeout"
+            if problem:
+                self._report(problem)
+                return {}
+            if hands_over:
+                replica.hand_over_rest()
+        return means
+
+    def _wait_copied(self, means: Mapping[int, HeldMean], written: Sequence[TensorSlot]) -> bool:
+        """Writes the sources' means to the model's copies and statistics."""
+        self._statistics.write(means[self.board.sources[0]].statistics)
+        copies = self._find_copies()
+        kept = [(slot.values().data, slot.values().clone()) for slot in written]
+        try:
+            for source, mean in means.items() if copies else ():
+                self._wait_source(source, mean, copies)
+        except PeerError as error:
+            self._report(str(error))
+            return False
+        finally:
+            for tensor, values in kept:
+                tensor.copy_(values)
+        return True
+
+    def _wait_source(
+        self, source: int, mean: HeldMean, copies: Mapping[Tensor, Mapping[int, Tensor]]
+    ) -> None:
+        layout = self._layout
+        targets = {}
+        for index, slot in enumerate(layout.slots):
+            target = copies.get(slot.tensor(), {}).get(source)
+            if target is not None and index not in mean.written:
+                targets[slot] = target.data
+        if source == self._rank:
+            for slot, target in targets.items():
+                target.copy_(slot.values())
+            return
+        for index, piece in enumerate(self._pieces):
+            timeout_s = self._lockstep.wait_timeout_s
+            values = self.board.wait_piece(source, index, layout.dtype, timeout_s)
+            for rows in piece.rows:
+                if rows.slot in targets:
+                    part = values[rows.begin - piece.begin : rows.end - piece.begin]
+                    rows.view(targets[rows.slot]).copy_(part.view(rows.shape))
+
+    def _report(self, problem: str) -> None:
+        if not self._has_reported:
+            self._has_reported = True
+            report(f"rank {self._rank} evaluates or saves its own replica, because {problem}")

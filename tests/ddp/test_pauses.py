@@ -1,0 +1,159 @@
+"""A program that pauses to evaluate or save has one model, the mean."""
+
+from __future__ import annotations
+
+import importlib.util
+import math
+from pathlib import Path
+
+import pytest
+
+from function_runs import SLOW, Rank, run_program
+
+pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
+needs_deepspeed = pytest.mark.skipif(
+    not importlib.util.find_spec("deepspeed"), reason="DeepSpeed is not installed"
+)
+smoke = pytest.mark.smoke
+
+PROGRAMS = Path(__file__).parents[1] / "support" / "pause_programs.py"
+ONE_EACH = (0, 1)
+TWO_EACH = (0, 0, 1, 1)
+ZERO_2 = pytest.param("zero2", marks=needs_deepspeed)
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Runs a program. A `link` of None means the plain program."""
+
+    def run(name, machines=ONE_EACH, link=SLOW, **variables) -> list[Rank]:
+        return run_program(PROGRAMS, name, tmp_path, link, machines, **variables)
+
+    return run
+
+
+def common(ranks: list[Rank], key: str):
+    """Returns a value of the result, which must be equal on all ranks."""
+    values = [rank.result[key] for rank in ranks]
+    assert values == values[:1] * len(ranks)
+    return values[0]
+
+
+@pytest.mark.parametrize(
+    ("machines", "variables"),
+    [
+        ((0, 1, 2), {"LASGD_WIRE": "fp32"}),
+        (ONE_EACH, {"LASGD_WIRE": "int8", "BF16": "1"}),
+        pytest.param(ONE_EACH, {"LASGD_WIRE": "sparse"}, marks=smoke),
+        pytest.param((0, 0, 1), {}, marks=smoke),
+        (TWO_EACH, {"WRAPPER": "fsdp"}),
+        pytest.param(ONE_EACH, {"WRAPPER": "zero1"}, marks=needs_deepspeed),
+        pytest.param(TWO_EACH, {"WRAPPER": "zero2", "BF16": "1"}, marks=needs_deepspeed),
+        pytest.param(TWO_EACH, {"WRAPPER": "zero3"}, marks=needs_deepspeed),
+    ],
+    ids=str,
+)
+def test_every_kind_of_look_sees_the_same_bits_on_all_ranks(run, machines, variables):
+    ranks = run("every_kind_of_look", machines, **variables)
+    seen = common(ranks, "seen")
+    assert ranks[0].result["averaged"] > 60
+    assert seen["saved"] == seen["after saving"]
+    assert seen["among frequent looks"] < seen["eval"]
+
+
+@pytest.mark.parametrize(
+    ("machines", "wrapper"),
+    [
+        pytest.param(ONE_EACH, "ddp", marks=smoke),
+        (TWO_EACH, "ddp"),
+        pytest.param(TWO_EACH, "zero2", marks=needs_deepspeed),
+    ],
+)
+def test_any_rank_may_pause_alone_or_late(run, machines, wrapper):
+    ranks = run("each_rank_alone", machines, WRAPPER=wrapper)
+    assert common(ranks, "loss") < ranks[0].result["alone"][0]
+    assert common(ranks, "late") < ranks[0].result["alone"][0]
+    assert [rank.result["pauses"] for rank in ranks] == [4] * len(ranks)
+
+
+@pytest.mark.parametrize("saver", [0, 1])
+@pytest.mark.parametrize("wrapper", ["ddp", ZERO_2])
+def test_a_rank_gets_the_mean_after_all_others_have_exited(run, wrapper, saver):
+    ranks = run("saves_after_the_others_have_ended", TWO_EACH, WRAPPER=wrapper, SAVER=str(saver))
+    assert ranks[saver].result["loss"] == ranks[3].result["loss"]
+
+
+def test_a_module_that_outlives_its_wrapper_is_the_mean(run):
+    common(run("returns_the_module", (0, 0, 1)), "digest")
+
+
+def test_pauses_lose_no_progress(run):
+    variables = {"LASGD_DDP": "averaging", "LASGD_OPTIMIZER_FAMILY": "unchanged"}
+    ranks = run("keeps_its_progress", LASGD_WIRE="fp32", **variables)
+    assert ranks[0].result["pauses"] > 5
+    assert common(ranks, "moved") == pytest.approx([120, 120], rel=1e-5)
+
+
+@pytest.mark.parametrize("machines", [(0, 1, 2), (0, 0, 1)])
+def test_running_statistics_are_equal_and_fit_the_mean(run, machines):
+    ranks = run("with_statistics", machines)
+    common(ranks, "buffers")
+    assert common(ranks, "loss") < 1.1 * run("with_statistics", machines, None)[0].result["loss"]
+
+
+def test_looks_in_every_step_are_no_pauses_but_validations_are(run):
+    ranks = run("looks_in_every_step")
+    common(ranks, "loss")
+    for rank in ranks:
+        assert rank.result["early"] <= 8
+        assert rank.result["pauses"] - rank.result["early"] == 3
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", ZERO_2])
+def test_a_pause_keeps_what_the_program_has_written(run, wrapper):
+    ranks = run("swaps_in_other_weights", TWO_EACH, WRAPPER=wrapper)
+    assert common(ranks, "swapped") == pytest.approx(math.log(6))
+    assert common(ranks, "restored") < 1.2
+    common(ranks, "one write")
+    for rank in ranks:
+        first, *later = rank.result["biases"]
+        assert first == [5.0] * 6
+        assert all(each == pytest.approx(first, abs=0.1) for each in later)
+
+
+def test_a_pause_after_a_rollback_does_not_bring_the_later_weights_back(run):
+    before, trained, loaded, stepped = common(run("rolls_back", (0, 0, 1)), "losses")
+    assert loaded == before > 1.5 * trained
+    assert stepped == pytest.approx(before, rel=0.15)
+
+
+def test_a_pause_between_the_forward_and_the_backward_pass_does_no_harm(run):
+    ranks = run("looks_before_the_backward_pass")
+    assert ranks[0].result["pauses"] == 5
+    plain = run("looks_before_the_backward_pass", link=None)[0]
+    assert common(ranks, "loss") < 1.1 * plain.result["loss"]
+
+
+def test_a_compiled_model_gets_the_mean_and_no_further_graphs(run):
+    ranks = run("compiled")
+    common(ranks, "loss")
+    assert common(ranks, "graphs") == run("compiled", link=None)[0].result["graphs"]
+
+
+def test_a_lost_rank_is_named_and_costs_no_checkpoint(run, tmp_path):
+    first, _ = run("is_killed_in_a_pause")
+    assert (tmp_path / "saved.pt").exists()
+    assert first.code == 1
+    assert "rank 0 evaluates or saves its own replica" in first.output
+    assert "rank 1 was killed or has crashed" in first.output
+
+
+def test_the_saved_optimizer_state_suits_exact_steps(run):
+    ranks = run("resumes")
+    assert max(common(ranks, "after")) < 1.1 * common(ranks, "before")
+
+
+def test_a_failed_assertion_is_explained(run):
+    _, second = run("asserts_equal_averages")
+    assert second.code == 1
+    assert "such as a moving average" in second.output
