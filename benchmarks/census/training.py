@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import nn
@@ -109,22 +109,33 @@ def train_lasgd(task: Task, ranks: int, delay: float, seed: int, **options: obje
 
     An fp32 all-reduce takes `delay` steps. `options` are further fields of the `SimulationConfig`.
     """
+    loops = create_loops(task, ranks, seed)
+    simulation = configure(loops, task.steps + SPARE_STEPS, delay, seed, **options)
+    if train_simulated(simulation, loops) is None:
+        return math.inf
+    return task.held_out_loss(loops[0].final_model)
+
+
+def create_loops(task: Task, ranks: int, seed: int) -> list[ProgramLoop]:
     model = initial_model(task, seed)
     # As in the DDP class, each rank keeps its own running statistics.
     model._ddp_params_and_buffers_to_ignore = [name for name, _ in model.named_buffers()]
-    loops = [create_loop(task, copy.deepcopy(model), seed, rank, ranks) for rank in range(ranks)]
-    vector = ModelSize(FlatLayout(model).size)
+    return [create_loop(task, copy.deepcopy(model), seed, rank, ranks) for rank in range(ranks)]
+
+
+def configure(
+    loops: Sequence[ProgramLoop], steps: int, delay: float, seed: int, **options: object
+) -> SimulationConfig:
+    ranks = len(loops)
+    vector = ModelSize(FlatLayout(loops[0].model).size)
     bytes_per_s = 2 * (ranks - 1) / ranks * vector.nbytes / (delay * STEP_S)
     defaults = {"algorithm": registry.find("lasgd"), "wire": "auto", "adapts_steps": True}
-    simulation = SimulationConfig(
+    return SimulationConfig(
         ranks=ranks,
         compute=StepTimes(STEP_S, {}, JITTER, seed=seed),
         network=NetworkModel(ranks, bytes_per_s),
         vector=vector,
-        samples=ranks * (task.steps + SPARE_STEPS),
+        samples=ranks * steps,
         batch_size=1,
         **(defaults | options),
     )
-    if train_simulated(simulation, loops) is None:
-        return math.inf
-    return task.held_out_loss(loops[0].final_model)

@@ -76,6 +76,8 @@ def bars(runs: Runs) -> Iterator[Bar]:
             pairs = zip(read_losses(run["lasgd"]), losses, strict=True)
             worst = max(1.0 if ours == ddp else ours / (ddp or 1e-9) for ours, ddp in pairs)
             yield Bar(f"{name}, {choice}: loss / DDP's", worst, at_most=1.05)
+            if len(run["ddp"]) > len(set(run["ddp"])) == 1:
+                yield Bar(f"{name}: one result on all ranks", len(set(run["lasgd"])) == 1)
         else:
             yield Bar(f"{name}: the plain results", sorted(run["lasgd"]) == sorted(run["ddp"]))
 

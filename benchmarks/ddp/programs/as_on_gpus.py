@@ -2,6 +2,8 @@
 
 as_on_gpus.py SCRIPT ARGUMENTS
 as_on_gpus.py -m MODULE ARGUMENTS
+
+Importing it has the same effect.
 """
 
 import os
@@ -24,9 +26,10 @@ if "WORLD_SIZE" in os.environ:
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_GPU)
     PartialState.set_device = lambda state: setattr(state, "device", torch.device("cpu"))
 
-if sys.argv[1] == "-m":
-    del sys.argv[:2]
-    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-else:
-    del sys.argv[0]
-    runpy.run_path(sys.argv[0], run_name="__main__")
+if __name__ == "__main__":
+    if sys.argv[1] == "-m":
+        del sys.argv[:2]
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    else:
+        del sys.argv[0]
+        runpy.run_path(sys.argv[0], run_name="__main__")

@@ -68,6 +68,8 @@ class AveragerStats(NamedTuple):
     staleness_steps: float
     distance: float
     """The L2 distance of this rank's latest snapshots from the mean."""
+    relative_distance: float
+    """The same as a share of the mean's own norm."""
     sent_bytes: int
 
 
@@ -326,11 +328,14 @@ class Averager:
     def stats(self) -> AveragerStats:
         """Returns the current statistics, without communicating. Thread-safe."""
         controller = self.run_state.round_format.controller
+        recovery = self.replica.recovery
+        distance = math.hypot(*recovery.drifts.copy().values())
         return AveragerStats(
             wire=controller.wire,
             bits_per_element=32 * controller.size_ratio(controller.codec),
             staleness_steps=self.counters.staleness.recent_steps,
-            distance=math.hypot(*self.replica.recovery.drifts.copy().values()),
+            distance=distance,
+            relative_distance=distance / (math.hypot(*recovery.norms.copy().values()) or math.inf),
             sent_bytes=self.group.bytes_sent,
         )
 

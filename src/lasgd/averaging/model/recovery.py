@@ -25,6 +25,8 @@ from lasgd.averaging.interface.requests import AllReduceResult
 from lasgd.averaging.interface.status import Health, RankCounters
 from lasgd.averaging.model.fragment_state import FragmentState, ResidualState
 from lasgd.averaging.model.fragment_store import FragmentStore
+from lasgd.averaging.tensors.fragment_views import FragmentViews
+from lasgd.averaging.update_rule.latest_mean import LatestMean
 
 MAX_DRIFT_GROWTH = 4.0
 """A rank has diverged when its drift per local step exceeds its recent maximum by this factor.
@@ -124,6 +126,9 @@ MAX_PEAK_GROWTH = 2.0
 drift is measured exactly instead of from a sample."""
 
 
+NORM_STEPS = 256
+
+
 class Recovery:
     """The health of one replica. The communicator starts a recovery, and a merge finishes it."""
 
@@ -139,6 +144,9 @@ class Recovery:
         self.divergence = DivergenceDetector()
         self.drifts: dict[int, float] = {}
         """The L2 distance of each fragment's latest snapshot from the mean before it."""
+        self.norms: dict[int, float] = {}
+        """The L2 norm of each fragment's mean, which is renewed every NORM_STEPS steps."""
+        self._norm_periods: dict[int, int] = {}
         self._stage = (0, 0)
         self._warm_up_steps = 0
         self._peaks: dict[int, float] = {}  # of each fragment's previous snapshot
@@ -185,11 +193,19 @@ class Recovery:
         self._peaks[views.fragment.index] = peak
         drift = latest.drift(views, is_exact=has_spike)
         if math.isfinite(drift):
-            self.drifts[views.fragment.index] = drift
+            self._record_drift(views, latest, drift)
         # Weighting by speed or by shard lengthens the local steps on purpose.
         drift /= max(1.0, counters.lr_scale)
         norm = partial(latest.norm, views)  # a pass over the fragment, which is rarely needed
         return self.divergence.has_diverged(views.fragment.index, drift, entry.sent_step, norm)
+
+    def _record_drift(self, views: FragmentViews, latest: LatestMean, drift: float) -> None:
+        index = views.fragment.index
+        self.drifts[index] = drift
+        period = self._counters.local_steps // NORM_STEPS
+        if self._norm_periods.get(index) != period:
+            self._norm_periods[index] = period
+            self.norms[index] = latest.norm(views)
 
     def may_roll_back(self, step: int) -> bool:
         """Returns whether the script may still undo the NaN or Inf in the copy from `step`.

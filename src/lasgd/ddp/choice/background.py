@@ -41,6 +41,16 @@ from lasgd.system.tcp import limit_sending_rate
 from lasgd.system.timeouts import MAX_TIMEOUT_S
 from lasgd.system.torch_distributed import count_default_collectives, is_dtensor, local_tensor
 
+WHAT_HAPPENS = (
+    "Each machine trains its own copy of the model without waiting, and the program gets the mean "
+    "of the copies whenever it evaluates or saves"
+)
+WHY_SAFE = (
+    "That is safe, because the mean of these steps has your effective learning rate and weight "
+    "decay, and your schedule and checkpoints keep your values. "
+    f"{VARIABLE}=unchanged leaves the optimizer as it is"
+)
+
 
 class BackgroundAveraging:
     """Owns the `Averager` of the models of `reductions`, and calls it at the optimizers' steps.
@@ -62,7 +72,7 @@ class BackgroundAveraging:
 
         It prints the first line, with `reason`, once it knows where the averages are.
         """
-        self._first_line = [f"averaging in the background, because {reason}"]
+        self._first_line = f"averaging in the background, because {reason}. {WHAT_HAPPENS}"
         self._cluster = cluster
         self._say = say
         optimizers = watch.averaged
@@ -97,11 +107,8 @@ class BackgroundAveraging:
         )
         if isinstance(averager, NodeAverager):
             averager.wait_synchronized()
-        self._inform(*averager.pop_notes())
-        if cluster.rank == 0:
-            self._inform(f"{VARIABLE}=unchanged leaves the optimizer as it is")
+        self._rule_notes = [f"{note}. {WHY_SAFE}" for note in averager.pop_notes()]
         if averager.placement is None:
-            self._inform(averager.describe_place())
             self._say_first_line()
 
     def add_pass(self, status: Status) -> Status:
@@ -128,17 +135,14 @@ class BackgroundAveraging:
                 )
             reduction.different_buffers[name] = place
 
-    def _inform(self, *descriptions: str) -> None:
-        for description in descriptions:
-            if self._first_line:
-                self._first_line.append(description[0].upper() + description[1:])
-            else:
-                self._say(description)
-
     def _say_first_line(self) -> None:
-        if self._first_line:
-            self._say(". ".join([*self._first_line, *self._cluster.describe_limit()]))
-            self._first_line = []
+        if not self._first_line:
+            return
+        place = self.averager.describe_place()
+        sentences = [self._first_line, place[0].upper() + place[1:]]
+        self._first_line = ""
+        for line in (". ".join(sentences + self._cluster.describe_limit()), *self._rule_notes):
+            self._say(line)
 
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
@@ -176,9 +180,14 @@ class BackgroundAveraging:
     def _after_step(self, skipped: int) -> None:
         averager = self.averager
         averager.after_step(skipped, self._hooks.is_in_use)
-        self._inform(*averager.pop_notes())
-        if averager.placement is not None and averager.placement.is_decided:
-            self._say_first_line()
+        notes = averager.pop_notes()
+        if not self._first_line:
+            for note in notes:
+                self._say(note)
+        else:
+            self._rule_notes += [note for note in notes if note != averager.describe_place()]
+            if averager.placement is None or averager.placement.is_decided:
+                self._say_first_line()
         steps = averager.counters.local_steps
         self._is_link_faster |= self.link_share.add_step(steps, averager.group.bytes_sent)
         if self.pauses.copies:

@@ -38,6 +38,7 @@ class DdpStats:
     wire_bits: float = 32.0
     sent_bytes: int = 0
     distance: float = 0.0
+    relative_distance: float = 0.0
     summary: str = ""
     """The same in words."""
     ranks: list[dict] = field(default_factory=list)
@@ -129,11 +130,16 @@ class Monitor:
         state = f"exact {self.baseline}"
         if averager := self.averager:
             stats.is_averaging = 1
-            wire, stats.wire_bits, stats.staleness_steps, stats.distance, n_bytes = averager.stats()
-            stats.sent_bytes += n_bytes
+            own = averager.stats()
+            stats.wire_bits = own.bits_per_element
+            stats.staleness_steps = own.staleness_steps
+            stats.distance = own.distance
+            stats.relative_distance = own.relative_distance
+            stats.sent_bytes += own.sent_bytes
             state = (
-                f"averaging in {wire} with a staleness of {stats.staleness_steps:.1f} steps, "
-                f"{stats.distance:.3g} from the mean, {stats.sent_bytes / 1e6:,.1f} MB sent"
+                f"averaging in {own.wire} with a staleness of {stats.staleness_steps:.1f} steps, "
+                f"weights within {100 * stats.relative_distance:.2g} % of the mean, "
+                f"{stats.sent_bytes / 1e6:,.1f} MB sent"
             )
         stats.summary = (
             f"step {stats.steps:,} after {format_duration(stats.elapsed_s)}: "

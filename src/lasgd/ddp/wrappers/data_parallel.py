@@ -41,8 +41,8 @@ class DistributedDataParallel(_Base):
 
     It measures how long the steps wait for the all-reduce of the gradients. While that is little,
     it is exactly DDP. Otherwise each machine takes local steps, and the replicas are averaged in
-    the background. All ranks must then draw from the same distribution and make the same
-    decisions, although their weights and gradients differ slightly. See docs/how-to/ddp.md.
+    the background. Whenever the program pauses to evaluate or save, its model is their mean.
+    All ranks must draw from the same distribution. See docs/how-to/ddp.md.
 
     Args:
         module: The model. All further arguments of PyTorch's class keep their meaning.

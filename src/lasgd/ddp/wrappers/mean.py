@@ -32,8 +32,8 @@ def mean_model(model: nn.Module) -> nn.Module:
         return mean_model(model.module)
     if any(is_dtensor(each) or hasattr(each, "ds_tensor") for each in model.parameters()):
         raise ConfigurationError(
-            "mean_model cannot copy a sharded model. Evaluate or save the model itself, which is "
-            "this machine's replica"
+            "mean_model cannot copy a sharded model. Evaluate or save the model itself, which then "
+            "holds the mean"
         )
     # `deepcopy` refuses the results of a forward pass, such as those that `weight_norm` keeps.
     attributes = [value for module in model.modules() for value in vars(module).values()]
