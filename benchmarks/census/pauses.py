@@ -28,6 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from census import data, training
 from census.runs import SEEDS, Case
 from census.tasks import TASKS
+from lasgd.averaging.model import pause
 from lasgd.ddp.pauses.statistics import RunningStatistics
 from lasgd.lab.simulator.simulation import adapt_optimizers, build_cluster, create_replica
 from shared import stored_runs
@@ -96,12 +97,12 @@ def train(case: Case, seed: int, interval: int) -> dict[str, float | None]:
         for rank, replica, override in zip(ranks, replicas, overrides, strict=True):
             if rank.is_pausing:
                 override.expect_corrections()
-                replica.hand_over_rest()
+                pause.hand_over_rest(replica)
         rounds = (rounds + 1) * all(rank.is_pausing for rank in ranks)
         if rounds > len(replicas[0].fragments):
             rounds = 0
             for rank, replica in zip(ranks, replicas, strict=True):
-                replica.take_mean()
+                pause.take_mean(replica)
                 rank.is_pausing = False
             equalize_statistics([loop.model for loop in loops])
             if ranks[0].steps == task.steps:

@@ -127,6 +127,18 @@ def test_a_pause_after_a_rollback_does_not_bring_the_later_weights_back(run):
     assert stepped == pytest.approx(before, rel=0.15)
 
 
+def test_a_pause_soon_after_a_small_write_or_a_pruning_has_that_change(run):
+    ranks = run("writes_now_and_then", (0, 0, 1))
+    common(ranks, "losses")
+    assert common(ranks, "biases") == pytest.approx([7, 8, 9, 10], abs=0.1)
+
+
+def test_a_compiled_training_step_is_averaged(run):
+    ranks = run("compiled_step")
+    assert ranks[0].result["averaged"] > 10
+    common(ranks, "loss")
+
+
 def test_a_pause_between_the_forward_and_the_backward_pass_does_no_harm(run):
     ranks = run("looks_before_the_backward_pass")
     assert ranks[0].result["pauses"] == 5

@@ -14,7 +14,7 @@ MIN_WORDS = 4
 """Shorter strings are names, keys and parts of messages."""
 
 PARTS = (
-    "Under averaging, weights and gradients differ",
+    "Under averaging, gradients, training losses",
     "from the mean weights, with the first machine's optimizer state",
     "it has other parameters",
     "after ... backward passes,",

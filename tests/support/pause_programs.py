@@ -19,6 +19,7 @@ from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import prune
 
 import ddp_programs
 import lasgd
@@ -225,6 +226,27 @@ def rolls_back():
     program.module.load_state_dict(earlier)
     loaded = program.evaluate()
     return {"losses": [before, trained, loaded, program.train(1).evaluate()]}
+
+
+def writes_now_and_then():
+    program = Program()
+    bias = program.module[-1].bias
+    losses, biases = [], []
+    for epoch in range(4):
+        program.train(12).module.eval()
+        bias.data.fill_(7.0 + epoch)
+        losses.append(program.train(8).evaluate())
+        biases.append(bias.mean().item())
+    prune.l1_unstructured(program.train(12).module[2], "weight", 0.5)
+    return {"losses": [*losses, program.train(12).evaluate()], "biases": biases}
+
+
+def compiled_step():
+    training = Training(steps=20)
+    step = torch.compile(training.step, backend="eager")
+    for _ in training.steps:
+        step()
+    return training.result() | counts()
 
 
 def looks_before_the_backward_pass():

@@ -272,12 +272,11 @@ class Averager:
 
     @contextlib.contextmanager
     def pause(self) -> Iterator[None]:
-        """Lets the block change the model between two steps, with `Replica.take_mean`.
+        """Lets the block change the model between two steps, with model/pause.py.
 
         Neither the write detector nor an optimizer takes that for a write of the script. Until the
         next step, the optimizers' state suits the user's hyperparameters.
         """
-        self.write_monitor.check()
         if self.override is not None:
             self.override.expect_corrections()
             self.override.fit_moments()

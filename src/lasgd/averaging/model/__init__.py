@@ -5,5 +5,6 @@ Start with replica.py, which takes the snapshots and merges the means. These are
     fragments         fragment_state, fragment_store, fragment_cycle
     external writes   write_detector, write_monitor, external_writes
     divergence        recovery
+    taking the mean   pause
     end of the run    final_average
 """

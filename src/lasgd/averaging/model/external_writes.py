@@ -226,10 +226,16 @@ class ExternalWrites:
             return sorted({*self.too_late, *since_end})
 
     def find_pending(self) -> set[str]:
-        """Returns the tensors with a single write that the latest mean lacks. Takes the lock."""
+        """Returns the tensors with a write that the latest mean lacks. Takes the lock."""
         with self._store.lock:
             self.collect()
-            return self.pending.difference(self._counters.written_parameters)
+            return set(self.pending)
+
+    def stop_waiting(self) -> None:
+        """Reports a pending write now, although it may yet turn out to recur. Takes the lock."""
+        with self._store.lock:
+            self.collect()
+            self._undecided_until = -math.inf
 
     def record_undone(self, name: str) -> None:
         """Records an undone write as `unmatched`, unless the leader has recently made one too."""

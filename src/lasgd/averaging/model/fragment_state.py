@@ -173,24 +173,6 @@ class FragmentState:
         event = "apply partially" if has_remainder else "apply"
         self.move(event)
 
-    def take_mean(self, mean: Tensor, step: int, skips: Callable[[Tensor], bool] | None) -> None:
-        """Sets x to `mean`, except where `skips` is true. `keep_progress` must follow.
-
-        It leaves z in the send buffer, so no round may be running.
-        """
-        self.read_model(step)
-        self.replace(mean)
-        self.views.write_model(replace=True, skips=skips)
-
-    def keep_progress(self) -> None:
-        """Sets r to z - x after `take_mean`, so that z is what it was before."""
-        views = self.views
-        views.residual.copy_(views.sent)
-        views.read_model(views.groups)
-        views.residual.sub_(views.sent)
-        self.move("apply")
-        self.move("correct")
-
     # Communicator thread
 
     def read_copy(self) -> None:

@@ -8,7 +8,6 @@ The training thread owns x, and a background thread, the communicator, runs the 
     correct         r <- r + (m - s)           communicator, when m arrives
     merge           x <- x + r ;  r <- 0       training thread, between two optimizer steps
     hand over       copy x for the next s      training thread, after the merge
-    take the mean   r <- r + x - m ;  x <- m   training thread, while the rounds rest
     final average   x <- m                     both threads, once training has ended
 
 Why an outdated snapshot s is harmless, even if it is just the latest mean:
@@ -478,36 +477,6 @@ class Replica:
         for entry in entries:
             entry.copy_model(step)
         self.fences.after_training_access()
-
-    # A pause, on the training thread
-
-    def hand_over_rest(self) -> None:
-        """Merges, and copies every fragment whose copy is missing or outdated. It may block."""
-        self.merge(waits=True)
-        with self.store.lock:
-            step = self.counters.local_steps
-            self._copy(each for each in self.store.states if not each.has_copy(step))
-
-    @torch.no_grad()
-    def take_mean(self) -> None:
-        """Sets the model to the latest mean, while the rounds rest. Written tensors stay.
-
-        The difference becomes a correction, so the next merge gives this rank's progress back.
-        """
-        self.merge(waits=True)
-        store = self.store
-        fences = self.fences
-        pending = self.writes.find_pending()
-        kept = {slot.tensor() for slot in self.layout.slots if slot.name in pending}
-        with store.lock:
-            for entry in store.states:
-                fences.before_direct_access()
-                mean = store.latest_mean_of(entry.views.fragment)
-                entry.take_mean(mean, self.counters.local_steps, kept.__contains__)
-                fences.after_training_access()
-                fences.before_direct_access()  # a GPU may still be reading r from the host
-                entry.keep_progress()
-                fences.after_training_access()
 
     # Direct access, on the training thread
 

@@ -8,28 +8,37 @@ by its call stack: one from a place that keeps recurring is no pause. A validati
 from __future__ import annotations
 
 import functools
+import math
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import nn
+from torch.nn.utils import prune
 
 from lasgd.ddp.interception.attributes import replace
 
 WINDOW_STEPS = 32
-MIN_PAUSE_STEPS = 4
-"""A place is frequent if it has recently looked more often than once in MIN_PAUSE_STEPS steps. That
-also covers a look in a random half of the steps, as for self-conditioning."""
+"""A place is frequent if it has twice looked in consecutive steps within this many. That also holds
+for a look in a random half of the steps, as for self-conditioning."""
+MAX_STEP_RATIO = 10
+"""A step of one optimizer may span this many of another, as a generator's does of its critic's."""
 KNOWN_STEPS = 2
 """The loop's own calls of `parameters()` have all occurred after this many steps."""
 
-Clock = Callable[[], int]
-"""Returns the optimizer steps of one model since averaging began."""
+
+class Moment(NamedTuple):
+    """How far the training has come since averaging began."""
+
+    passes: int
+    steps: tuple[int, ...]
+    """The steps of each optimizer."""
 
 
 class Look(Enum):
@@ -50,56 +59,63 @@ class Pauser(Protocol):
         """Whether the weights may change now."""
         ...
 
+    @property
+    def now(self) -> Moment:
+        """How far the training has come."""
+        ...
+
     def wait_mean(self, is_shared: bool) -> None:
         """Gives the model the mean, unless it has it."""
 
 
 class Place:
-    """The recent steps in which one line of the program has looked, through the same calls."""
+    """When one line of the program has looked, through the same calls."""
 
     def __init__(self) -> None:
-        self.step = -1
-        self._earlier = 0  # bit i is set if it has looked i steps before `step`
+        self._latest: Moment | None = None
+        self._consecutive = deque([-math.inf] * 2, maxlen=2)  # the steps of the last such looks
 
-    def is_pause(self, step: int) -> bool:
-        """Records a look after `step` steps, and returns whether it begins a pause."""
-        if step == self.step:
-            return False
-        shifted = self._earlier << min(step - self.step, WINDOW_STEPS + 1)
-        self._earlier = shifted % 2 ** (WINDOW_STEPS + 1) | 1
-        self.step = step
-        # The current look is no evidence, and the oldest may mark the start of an interval.
-        intervals = self._earlier.bit_count() - 2
-        return MIN_PAUSE_STEPS * intervals < min(max(step, 1), WINDOW_STEPS)
+    def is_pause(self, now: Moment) -> bool:
+        """Records a look, and returns whether it begins a pause."""
+        previous, self._latest = self._latest, now
+        if previous is None or previous == now:
+            return previous is None
+        gaps = [new - old for new, old in zip(now.steps, previous.steps, strict=True)]
+        if max(gaps) > MAX_STEP_RATIO:
+            return True
+        if 1 in gaps or not any(gaps):
+            self._consecutive.append(max(now.steps))
+        return max(now.steps) - self._consecutive[0] > WINDOW_STEPS
 
 
 class Looks:
     """Watches the models of one averaging until `close`. A process has at most one."""
 
-    def __init__(self, clocks: Mapping[nn.Module, Clock], pauser: Pauser):
-        """`clocks` has the outermost module of each model."""
+    def __init__(self, models: Iterable[nn.Module], pauser: Pauser):
         global _current
         self.is_inside = False
         """True within a look or a forward pass, whose weights must stay as they are."""
         self._pauser = pauser
         self._owner = os.getpid(), threading.get_ident()
         self._places: dict[int, Place] = {}
-        self._first_clock = next(iter(clocks.values()))
-        self._clocks = weakref.WeakKeyDictionary[nn.Module, Clock]()
+        self._modules = weakref.WeakSet[nn.Module]()
         self._called = weakref.WeakSet[nn.Module]()
-        for root, clock in clocks.items():
-            self._clocks.update(dict.fromkeys(root.modules(), clock))
-            self._watch_calls(root, Look.SHARED)
-            # DataParallel would copy the stand-in of its child to the other devices.
-            for child in () if isinstance(root, nn.DataParallel) else root.children():
-                self._watch_calls(child, Look.ALONE)
+        for model in models:
+            self._modules.update(model.modules())
+            self._watch_calls(model, Look.SHARED)
         _replace_methods()
         _current = self
 
     def _watch_calls(self, module: nn.Module, look: Look) -> None:
+        """Watches a model and its layers, which a method such as `generate` may call itself."""
         if module not in self._called:
             self._called.add(module)
             replace(module, "_compiled_call_impl", functools.partial(_Call, module, look))
+        is_container = isinstance(module, nn.ModuleList | nn.ModuleDict)
+        # DataParallel would copy the stand-in of its child to the other devices.
+        if (look is Look.SHARED or is_container) and not isinstance(module, nn.DataParallel):
+            for child in module.children():
+                self._watch_calls(child, Look.ALONE)
 
     def close(self) -> None:
         """Stops watching."""
@@ -111,29 +127,26 @@ class Looks:
 
     def watches(self, module: nn.Module | None) -> bool:
         """Returns whether a call concerns a watched model, or None any, on the training thread."""
-        if self.is_inside or self._find_clock(module) is None:
+        if self.is_inside:
             return False
+        if module is not None and module not in self._modules:
+            # A DDP wrapper or an engine stands for the model in it.
+            inner = vars(module).get("_modules", {}).get("module")
+            if inner is None or inner not in self._modules:
+                return False
         return self._owner == (os.getpid(), threading.get_ident())
 
-    def _find_clock(self, module: nn.Module | None) -> Clock | None:
-        if module is None:
-            return self._first_clock
-        # A DDP wrapper or an engine stands for the model in it.
-        inner = vars(module).get("_modules", {}).get("module")
-        return self._clocks.get(module) or (None if inner is None else self._clocks.get(inner))
-
     @torch._disable_dynamo
-    def wait_look(self, module: nn.Module | None, look: Look) -> None:
+    def wait_look(self, look: Look) -> None:
         """Pauses if this look at a module that it `watches` is a pause."""
-        clock = self._find_clock(module)
-        if clock is None or not self._pauser.is_possible:
+        if not self._pauser.is_possible:
             return
-        step = clock()
+        now = self._pauser.now
         key = _hash_stack()
         is_new = key not in self._places
-        is_pause = self._places.setdefault(key, Place()).is_pause(step)
+        is_pause = self._places.setdefault(key, Place()).is_pause(now)
         if look is Look.PARAMETERS:
-            is_pause = is_new and step > KNOWN_STEPS
+            is_pause = is_new and max(now.steps) > KNOWN_STEPS
         if is_pause:
             self._pauser.wait_mean(is_shared=look is Look.SHARED)
 
@@ -149,7 +162,7 @@ def begin(module: nn.Module | None, look: Look | None) -> Looks | None:
     looks.is_inside = True
     try:
         if look is not None:
-            looks.wait_look(module, look)
+            looks.wait_look(look)
     except BaseException:
         looks.is_inside = False
         raise
@@ -180,8 +193,11 @@ def _replace_methods() -> None:
     replace(nn.Module, "train", _train_or_look)
     # TorchScript calls a method of this name, if a module has one.
     setattr(nn.Module, "__prepare_scriptable__", _looking(Look.ALONE, lambda module: module))  # noqa: B010
+    # Pruning derives its masks from the weights.
+    replace(prune.BasePruningMethod, "apply", _pruning)
+    replace(nn.utils, "parameters_to_vector", _reading)
     # A compiled wrapper then compiles the module's own forward pass, as it does without lasgd.
-    for function in (_Call.__call__, begin, end, Looks.watches, Looks._find_clock):
+    for function in (_Call.__call__, begin, end, Looks.watches):
         torch._dynamo.eval_frame.skip_code(function.__code__)
 
 
@@ -207,6 +223,24 @@ def _train_or_look(original: Callable) -> Callable:
         return original(self, mode) if mode else evaluate(self, mode)
 
     return train
+
+
+def _pruning(original: Any) -> Any:
+    def apply(kind: type, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        end(begin(module, Look.ALONE))
+        return original.__func__(kind, module, *args, **kwargs)
+
+    return classmethod(apply)
+
+
+def _reading(original: Callable) -> Callable:
+    @functools.wraps(original)
+    def read(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            end(begin(None, Look.ALONE))
+        return original(*args, **kwargs)
+
+    return read
 
 
 class _Call:

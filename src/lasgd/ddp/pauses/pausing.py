@@ -6,24 +6,23 @@ program saves when another rank has crashed. The next pass reports the failure.
 
 from __future__ import annotations
 
-import functools
 import math
+import operator
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from lasgd.averaging.averager import Averager
+from lasgd.averaging.model import pause
 from lasgd.averaging.model.write_detector import WriteDetector
 from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
 from lasgd.ddp.checks.lockstep import Lockstep
-from lasgd.ddp.checks.optimizers import OptimizerWatch, select
-from lasgd.ddp.choice.reduction import Reduction
+from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.pauses.agreement import Board, HeldMean, PausingRounds
-from lasgd.ddp.pauses.looks import Looks
+from lasgd.ddp.pauses.looks import Looks, Moment
 from lasgd.ddp.pauses.statistics import RunningStatistics
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.errors import PeerError
@@ -34,6 +33,28 @@ PIECE_ELEMENTS = 2**22
 """A mean travels within a machine in pieces of about this size, which bounds the memory."""
 
 
+class WrappedModel(Protocol):
+    """What a pause needs of a `Reduction`."""
+
+    coordinator: Any
+    grid: Any
+
+    def find_root(self) -> nn.Module:
+        """Returns the model."""
+        ...
+
+    def find_copies(self) -> dict[Tensor, dict[int, Tensor]]:
+        """Returns where the model keeps the values of the ranks' `parameters`."""
+        ...
+
+    def find_model_weights(self) -> list[Tensor]:
+        """Returns the same memory as the model's own tensors."""
+        ...
+
+    def renew_gathered(self) -> None:
+        """Replaces what was gathered from the shards."""
+
+
 class Pauses:
     """Gives the models of one averaging their mean. Only the training thread calls it."""
 
@@ -42,7 +63,7 @@ class Pauses:
         cluster: Cluster,
         lockstep: Lockstep,
         watch: OptimizerWatch,
-        reductions: Sequence[Reduction],
+        reductions: Sequence[WrappedModel],
         averager: Averager,
         layout: FlatLayout,
     ):
@@ -55,7 +76,6 @@ class Pauses:
         self._averager = averager
         self._layout = layout
         self._node = next(node for node in cluster.nodes if cluster.rank in node)
-        self._taken_at = self._refreshed_at = self._steps
         self._has_reported = False
 
         self._pieces = layout.cut(math.ceil(layout.size / PIECE_ELEMENTS))
@@ -67,21 +87,18 @@ class Pauses:
         self.copies = self._watch_copies() if copies else None
         """Finds the program's writes to weights that are not the averaged tensors themselves."""
 
-        roots = {each.find_root(): each for each in reductions}
-        self._statistics = RunningStatistics(roots)
+        models = [each.find_root() for each in reductions]
+        self._statistics = RunningStatistics(models)
         averager.communicator.use(PausingRounds(averager, self.board, self._statistics))
-        clocks = {}
-        for root, reduction in roots.items():
-            own = select(reduction.parameters, averager.optimizers)
-            clocks[root] = functools.partial(self._count_steps, own, self._count_steps(own))
-        self._looks = Looks(clocks, self)
-
-    def _count_steps(self, optimizers: Sequence[Optimizer], first: int = 0) -> int:
-        return max(map(self._watch.count_steps, optimizers)) - first
+        self._first_steps = list(map(watch.count_steps, averager.optimizers))
+        self._taken_at = self._refreshed_at = self.now
+        self._looks = Looks(models, self)
 
     @property
-    def _steps(self) -> int:
-        return sum(map(self._watch.count_steps, self._averager.optimizers))
+    def now(self) -> Moment:
+        """How far the training has come."""
+        steps = map(self._watch.count_steps, self._averager.optimizers)
+        return Moment(self.board.position, tuple(map(operator.sub, steps, self._first_steps)))
 
     def _find_copies(self) -> dict[Tensor, Mapping[int, Tensor]]:
         """Returns for each averaged tensor where the model keeps the mean of each source."""
@@ -119,12 +136,12 @@ class Pauses:
         If the look `is_shared` by the ranks of a sharded model, they also renew what they have
         gathered. That is a collective, which a rank that looks alone must not begin.
         """
-        steps = self._steps
-        if self._taken_at != steps and self._wait_taken():
-            self._taken_at = steps
+        now = self.now
+        if self._taken_at != now and self._wait_taken():
+            self._taken_at = now
             self._coordinator.monitor.totals.pauses += 1
-        if self._refreshed_at != steps and (is_shared or len(self._node) == 1):
-            self._refreshed_at = steps
+        if self._refreshed_at != now and (is_shared or len(self._node) == 1):
+            self._refreshed_at = now
             for reduction in self._reductions:
                 reduction.renew_gathered()
 
@@ -152,20 +169,27 @@ class Pauses:
         written = self._find_written()
         if written is None:
             return False
+        # A write since the step is set aside, and the next step then treats it like any other.
+        kept = [(slot.values().data, slot.values().clone()) for slot in written]
         # A backward pass that is still to come must not be rejected.
         tensors = tuple(slot.tensor() for slot in self._layout.slots)
         unnoticed = torch.autograd._unsafe_preserve_version_counter(tensors)
-        with self._coordinator.timer.waiting(), unnoticed, averager.pause():
-            means = self._wait_held(hands_over=averager.is_member)
-            if means and averager.is_member:
-                averager.replica.take_mean()
-            has_mean = bool(means) and self._wait_copied(means, written)
-        if self.copies and means:
-            self.copies.accept()
+        with self._coordinator.timer.waiting(), unnoticed:
+            means = self._wait_held(hands_over=averager.is_member and not written)
+            if not means:
+                return False
+            with averager.pause():
+                if averager.is_member:
+                    pause.take_mean(averager.replica, {slot.tensor() for slot in written})
+                has_mean = self._wait_copied(means)
+            if self.copies:
+                self.copies.accept()
+            for tensor, values in kept:
+                tensor.copy_(values)
         return has_mean
 
     def _find_written(self) -> list[TensorSlot] | None:
-        """Returns the copies that the program has written since its step, which keep their values.
+        """Returns the tensors that the program has written since its step, which keep their values.
 
         Returns None if it has put another model in place, such as a moving average or its best one.
         """
@@ -180,17 +204,17 @@ class Pauses:
         recurring = self._averager.conditions().written
         written = []
         for detector in filter(None, (self._averager.replica.writes.detector, self.copies)):
-            written = [slot for slot in detector.wait_changed() if slot.name not in recurring]
-            if 2 * sum(slot.shape.numel() for slot in written) >= detector.layout.size:
+            changed = [slot for slot in detector.wait_changed() if slot.name not in recurring]
+            if 2 * sum(slot.shape.numel() for slot in changed) >= detector.layout.size:
                 return None
-        return written if self.copies else []
+            written += changed
+        return written
 
     def _wait_held(self, hands_over: bool) -> dict[int, HeldMean]:
         """Waits until all sources hold the mean of this position. Empty if they never will."""
-        replica = self._averager.replica
         deadline_s = time.perf_counter() + self._lockstep.wait_timeout_s
         if hands_over:
-            replica.hand_over_rest()
+            self._hand_over()
         self.board.announce(self._statistics.read())
         while (means := self.board.wait_means()) is None:
             problem = self._lockstep.failure or self.board.failure
@@ -200,23 +224,23 @@ class Pauses:
                 self._report(problem)
                 return {}
             if hands_over:
-                replica.hand_over_rest()
+                self._hand_over()
         return means
 
-    def _wait_copied(self, means: Mapping[int, HeldMean], written: Sequence[TensorSlot]) -> bool:
+    def _hand_over(self) -> None:
+        with self._averager.pause():
+            pause.hand_over_rest(self._averager.replica)
+
+    def _wait_copied(self, means: Mapping[int, HeldMean]) -> bool:
         """Writes the sources' means to the model's copies and statistics."""
         self._statistics.write(means[self.board.sources[0]].statistics)
         copies = self._find_copies()
-        kept = [(slot.values().data, slot.values().clone()) for slot in written]
         try:
             for source, mean in means.items() if copies else ():
                 self._wait_source(source, mean, copies)
         except PeerError as error:
             self._report(str(error))
             return False
-        finally:
-            for tensor, values in kept:
-                tensor.copy_(values)
         return True
 
     def _wait_source(

@@ -102,6 +102,7 @@ class DdpReduction(Reduction):
             self.first_forward_s = time.perf_counter()
         return group
 
+    @torch._disable_dynamo  # a compiled training step also compiles what its backward pass calls
     def _on_gradient(self, parameter: Tensor) -> None:
         """Shows a gradient to the coordinator, before DDP sees it."""
         coordinator = self.coordinator
@@ -123,6 +124,7 @@ class DdpReduction(Reduction):
             self._has_hook = True
             dist._register_comm_hook(self.wrapper.reducer, self, DdpReduction._reduce)
 
+    @torch._disable_dynamo
     def _reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         if self._group is not self._world:
             self.has_drifted = True

@@ -1,0 +1,112 @@
+"""Which looks at a model are pauses."""
+
+import copy
+import pickle
+import random
+import threading
+
+import pytest
+import torch
+from torch import nn
+
+from lasgd.ddp.pauses.looks import Looks, Moment, Place
+
+
+def pauses(steps):
+    place = Place()
+    return [step for step in steps if place.is_pause(Moment(step, (step,)))]
+
+
+@pytest.mark.parametrize("interval", [2, 3, 15, 1000])
+def test_a_validation_at_any_interval_is_a_pause(interval):
+    steps = list(range(interval, 40 * interval, interval))
+    assert pauses(steps) == steps
+
+
+def test_a_look_in_every_step_pauses_twice():
+    assert pauses(range(50, 500)) == [50, 51]
+
+
+def test_a_last_validation_just_after_a_regular_one_is_a_pause():
+    assert pauses([100, 200, 201]) == [100, 200, 201]
+
+
+def test_a_place_that_has_stopped_looking_in_every_step_pauses_again():
+    assert pauses([*range(10), 25, 50]) == [0, 1, 25, 50]
+
+
+def test_a_look_in_a_random_half_of_the_steps_rarely_pauses():
+    chance = random.Random(0)
+    assert len(pauses(step for step in range(10_000) if chance.random() < 0.5)) < 50
+
+
+def test_a_look_in_every_step_of_a_generator_is_frequent_despite_five_of_its_critic():
+    place = Place()
+    looks = [place.is_pause(Moment(6 * step, (5 * step, step))) for step in range(50)]
+    assert looks == [True, True] + [False] * 48
+
+
+def test_an_optimizer_that_steps_once_per_epoch_does_not_make_validations_frequent():
+    place = Place()
+    assert all(place.is_pause(Moment(20 * epoch, (20 * epoch, epoch))) for epoch in range(9))
+
+
+class Counter:
+    is_possible = True
+    now = Moment(100, (100,))
+    count = 0
+
+    def wait_mean(self, is_shared):
+        self.count += 1
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.blocks = nn.ModuleList([nn.Linear(2, 2)])
+
+    def forward(self, x):
+        with torch.no_grad():
+            self.blocks[0].eval()(x)
+        return self.blocks[0](x)
+
+
+@pytest.fixture
+def watched():
+    model, counter = Model(), Counter()
+    looks = Looks([model], counter)
+    yield model, counter
+    looks.close()
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        nn.Module.cpu,
+        copy.deepcopy,
+        pickle.dumps,
+        lambda model: model.eval(),
+        lambda model: model.state_dict(),
+        lambda model: list(model.parameters()),
+        lambda model: torch.no_grad()(model.__call__)(torch.ones(2)),
+        lambda model: torch.no_grad()(model.blocks[0].__call__)(torch.ones(2)),
+    ],
+)
+def test_these_are_looks(watched, look):
+    model, counter = watched
+    look(model)
+    assert counter.count >= 1
+
+
+def test_training_other_models_and_other_threads_do_not_look(watched):
+    model, counter = watched
+    model.train()(torch.ones(2))
+    Model().eval().state_dict()
+    thread = threading.Thread(target=model.state_dict)
+    thread.start()
+    thread.join()
+    assert counter.count == 0
+
+
+def test_a_pickle_does_not_refer_to_lasgd(watched):
+    assert b"lasgd" not in pickle.dumps(watched[0])
