@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import io
+import itertools
 import math
 import time
 
@@ -257,6 +258,24 @@ def test_a_local_step_after_the_end_is_refused_and_nobody_waits_for_it():
     _, error = run_ranks(loop)
     assert isinstance(error, ConfigurationError)
     assert "a local step after the run has finished" in str(error)
+
+
+@pytest.mark.parametrize("overflowing", [{1}, {0, 1}])
+def test_a_grad_scaler_skips_an_overflow_on_all_ranks(overflowing):
+    scalers = [torch.GradScaler("cpu", 1024.0) for _ in range(2)]
+
+    def loop(r, averaging, model, optimizer):
+        for index in itertools.takewhile(lambda _: not averaging.finished, itertools.count()):
+            x, y = batch(100 * r + index)
+            factor = math.inf if index == 2 and r in overflowing else 1.0
+            scalers[r].scale(factor * nn.functional.mse_loss(averaging.model(x), y)).backward()
+            scalers[r].step(optimizer)
+            scalers[r].update()
+            optimizer.zero_grad()
+
+    (first, _), (second, _) = raise_any(run_ranks(loop))
+    assert [scaler.get_scale() for scaler in scalers] == [512.0, 512.0]
+    assert torch.equal(values(first), values(second)) and values(first).isfinite().all()
 
 
 def test_only_algorithms_that_average_gradients_take_it():

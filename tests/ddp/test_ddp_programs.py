@@ -58,7 +58,7 @@ def assert_averaged(first: Rank, reference: Rank) -> None:
 def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, name):
     first, second = run(name)
     assert_averaged(first, run(name, None)[0])
-    assert first.result["digest"] != second.result["digest"]
+    assert first.result["loss"] == second.result["loss"]
 
 
 def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
@@ -156,7 +156,7 @@ def test_a_run_folder_that_cannot_be_written_costs_one_warning(run):
 
 def test_one_switch_leaves_the_optimizer_as_it_is(run):
     first, _ = run("plain", LASGD_OPTIMIZER_FAMILY="unchanged")
-    assert "AdamW with your hyperparameters" in first.output.splitlines()[0]
+    assert first.output.splitlines()[1].endswith("AdamW with your hyperparameters")
 
 
 @pytest.mark.parametrize("machines", [(0, 0, 1, 1), (0, 0, 1)])
@@ -164,7 +164,7 @@ def test_the_ranks_of_a_machine_stay_identical(run, machines):
     ranks = run("plain", machines=machines)
     assert_averaged(ranks[0], run("plain", None, machines)[0])
     digests = [rank.result["digest"] for rank in ranks]
-    assert digests[0] == digests[1] != digests[2] == digests[-1]
+    assert len(set(digests)) == 1
 
 
 def test_the_ranks_of_a_machine_stay_identical_with_clipping_and_a_clamp(run):

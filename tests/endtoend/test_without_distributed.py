@@ -40,8 +40,7 @@ def train(samples, **options):
 assert train(64, run="run") == 16
 assert train(192, run="run") == 32  # it resumes
 
-with pytest.raises(lasgd.ConfigurationError, match="DDP baseline .* this build of PyTorch"):
-    train(64, algorithm="sync_sgd", config=lasgd.AveragingConfig(ddp=True))
+assert train(64, algorithm="sync_sgd", config=lasgd.AveragingConfig(ddp=True)) == 16
 os.environ.update(RANK="0", WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT="1")
 with pytest.raises(lasgd.ConfigurationError, match="--elastic` instead of torchrun"):
     train(64)

@@ -371,13 +371,20 @@ def watched():
     training = Training(module, steps=150)
     training.schedule = torch.optim.lr_scheduler.ConstantLR(training.optimizer, 1.0)
     keys = set()
-    result = training.run(lambda step: keys.add(tuple(lasgd.stats())))
+    means = []
+
+    def after_step(step):
+        keys.add(tuple(lasgd.stats()))
+        if step > 140:  # in every step, so that the model stays this rank's replica
+            means.append((lasgd.mean_model(training.model), module[0].bias[0].item()))
+
+    result = training.run(after_step)
     assert len(keys) == 1
-    mean = lasgd.mean_model(training.model)
-    assert type(mean) is nn.Sequential and training.result()["digest"] == result["digest"]
+    mean, bias = means[-1]
+    assert type(mean) is nn.Sequential
     return result | {
         "stats": lasgd.stats(),
-        "bias": module[0].bias[0].item(),
+        "bias": bias,
         "mean_bias": mean[0].bias[0].item(),
         "mean": [digest(tensor) for tensor in mean.state_dict().values()],
     }

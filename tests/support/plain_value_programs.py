@@ -296,11 +296,12 @@ def projected_weights():
 
 def rolls_back_to_own_replica():
     training = Training(steps=140)
+    weights = dict(training.model.named_parameters())  # reading these is no look at the model
     saved = {}
 
     def after_step(step):
         if step == 20:
-            saved.update(copy.deepcopy(training.model.state_dict()))
+            saved.update({name: each.detach().clone() for name, each in weights.items()})
             ddp_programs.coordinator()._optimizers._skips = SimpleNamespace(
                 problem="planted", add_pass=id, add_step=id
             )

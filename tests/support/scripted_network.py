@@ -14,11 +14,11 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, NoReturn
+from typing import Any
 
 from torch import Tensor
 
-from lasgd.errors import ConfigurationError, PeerError
+from lasgd.errors import PeerError
 from lasgd.network.transport.base import P2PMessage, Rows
 from lasgd.network.transport.peers import ring_bytes_sent, total_bytes
 
@@ -237,12 +237,6 @@ class ScriptedTransport:
     def wait_p2p(self, timeout_s: float) -> ScriptedP2PTransport:
         """Returns this rank's point-to-point transport."""
         return ScriptedP2PTransport(self._network, self.rank)
-
-    def wait_gradient_group(self, timeout_s: float) -> NoReturn:
-        """Raises ConfigurationError, because DDP needs a real process group."""
-        raise ConfigurationError(
-            "ddp=True needs a transport with a process group, not the scripted one"
-        )
 
     def links(self) -> dict[int, Any]:
         """Returns an empty dict, because nothing is measured."""

@@ -7,6 +7,7 @@ all-reduce, is answered within the hook, and blocks the training.
 
 from __future__ import annotations
 
+import math
 import queue
 import time
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from lasgd.algorithms.baselines.sync_sgd import read_gradients, write_gradients
 from lasgd.algorithms.p2p_worker import P2PWorker
 from lasgd.algorithms.registry import Algorithm
 from lasgd.averaging.agreement.lifecycle import LifecyclePhase
+from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.averaging.averager import Averager
 from lasgd.averaging.communicator import Communicator, Rounds
 from lasgd.averaging.interface.requests import (
@@ -28,11 +30,12 @@ from lasgd.averaging.interface.requests import (
     Requests,
     StepOptimizer,
 )
-from lasgd.averaging.interface.status import StepTimer
+from lasgd.averaging.interface.status import RankStatusField, StepTimer
 from lasgd.averaging.model.fragment_store import estimate_bytes
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.model.write_monitor import WriteMonitor
 from lasgd.averaging.optimizer.overwrite_probe import OverwriteProbe
+from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.averaging.placement import MAX_USE, has_room, may_use_device
 from lasgd.averaging.reducer import Reducer
 from lasgd.averaging.round_options import RoundOptions
@@ -233,8 +236,37 @@ class BlockingAverager(WholeModelAverager):
         return answer
 
 
+OVERFLOW_WEIGHT = 0.5
+"""The weight by which a rank tells the others that its gradient holds NaN or Inf."""
+
+
 class GradientAverager(BlockingAverager):
     """Runs synchronous SGD, whose average may also come at the end of a backward pass."""
+
+    spreads_overflow = False
+    """Whether NaN or Inf on one rank reaches all gradients, as under DDP, for a GradScaler."""
+    _has_overflowed = False
+
+    def before_step(self) -> None:
+        """Also ends the run if the script steps with an overflow, which all ranks have then."""
+        super().before_step()
+        if self._has_overflowed and not read_gradients(self.replica.store).weight:
+            self.run_state.end_now(EndReason.DIVERGED)
+
+    def _answer(self, request: Any) -> Answer:
+        if not self.spreads_overflow or not request.sent.is_gradient:
+            return super()._answer(request)
+        # A weight of 0 on all ranks would end the run, although the script may skip the step.
+        sent = replace(request.sent, weight=request.sent.weight or OVERFLOW_WEIGHT)
+        outcome = super()._answer(AllReduceMean(sent))
+        weights = outcome.header[:, RankStatusField.WEIGHT].tolist()
+        self._has_overflowed = OVERFLOW_WEIGHT in weights
+        if not self._has_overflowed:
+            return outcome
+        for parameter in optimizer_parameters(self.optimizers):
+            if parameter.grad is not None:
+                parameter.grad.fill_(math.nan)
+        return replace(outcome, values=None)
 
     def average_gradients(self) -> None:
         """Replaces the gradients with their mean now, and not only before the optimizer's step."""

@@ -107,7 +107,9 @@ class BackgroundAveraging:
         )
         if isinstance(averager, NodeAverager):
             averager.wait_synchronized()
-        self._rule_notes = [f"{note}. {WHY_SAFE}" for note in averager.pop_notes()]
+        self._rule_notes = [
+            f"{note}. {WHY_SAFE}" if "lr x" in note else note for note in averager.pop_notes()
+        ]
         if averager.placement is None:
             self._say_first_line()
 
