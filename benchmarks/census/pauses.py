@@ -128,7 +128,10 @@ def with_pauses(case: Case, interval: int) -> Case:
 def bars(census: Runs, arguments: argparse.Namespace, runs: Runs) -> Iterator[Bar]:
     for case in select_cases(arguments):
         own = with_pauses(case, arguments.interval)
-        mean, replica = own.efficiency({**census, **runs}), case.efficiency(census)
+        # Seeds differ by more than the bar, so only those that both have are compared.
+        missing = {case.name(seed) for seed in SEEDS if own.name(seed) not in runs}
+        paired = {name: run for name, run in census.items() if name not in missing}
+        mean, replica = own.efficiency({**census, **runs}), case.efficiency(paired)
         if mean is None:
             continue
         label = f"{case.task}, {case.ranks} ranks, D = {case.delay:g}"

@@ -271,14 +271,15 @@ def read_checkpoint(name: str, folder: Path) -> dict:
         pytest.param("zero_checkpoint", "3", "saved{machine}", marks=needs_deepspeed),
     ],
 )
-def test_a_checkpoint_holds_the_first_machines_replica_and_a_killed_run_resumes(
+def test_a_checkpoint_holds_the_mean_with_the_first_machines_moments_and_a_killed_run_resumes(
     run, tmp_path, name, stage, folder
 ):
     run = functools.partial(run, name, STAGE=stage, FOLDER=folder)
     assert {rank.code for rank in run()} == {-signal.SIGKILL}
     first, other = (torch.load(tmp_path / f"state-{rank}.pt") for rank in (0, 2))
     torch.testing.assert_close(read_checkpoint(name, tmp_path / "saved0"), first, rtol=0, atol=0)
-    assert not torch.equal(first["model"]["0.weight"], other["model"]["0.weight"])
+    torch.testing.assert_close(other["model"], first["model"], rtol=0, atol=0)
+    assert not torch.equal(first["moments"]["0.weight"], other["moments"]["0.weight"])
 
     shutil.rmtree(tmp_path / "saved1", ignore_errors=True)
     shutil.copytree(tmp_path / "saved0", tmp_path / "saved1")

@@ -112,7 +112,6 @@ class Coordinator:
 
     def wait_wrapper(self) -> None:
         """Waits until all nodes create a wrapper. Raises PeerError if a node does not."""
-        self._wait_last_mean()
         self._wait_reached(Status("wrapper"))
 
     def _wait_last_mean(self) -> bool:
@@ -120,8 +119,10 @@ class Coordinator:
         return not self.background or self.background.pauses.wait_last_mean()
 
     def _wait_reached(self, status: Status, timeout_s: float | None = None) -> None:
-        self._lockstep.send(status)
         try:
+            if not status.problem:
+                self._wait_last_mean()
+            self._lockstep.send(status)
             self._wait_flushed(timeout_s)
         finally:
             self._move(Event.CHANGE)
@@ -485,8 +486,6 @@ class Coordinator:
         if self._recorder:
             self._recorder.stop_logging()  # while the statistics are still those of the training
         try:
-            if not failure:
-                self._wait_last_mean()
             self._wait_reached(Status("end", failure), END_WAIT_S)
         finally:
             self._choice.move(Event.NEVER)

@@ -40,6 +40,7 @@ from lasgd.ddp.pauses.statistics import RunningStatistics
 from lasgd.errors import PeerError
 from lasgd.network.messaging.protocol import require
 from lasgd.network.transport.peers import Peers, as_bytes
+from lasgd.system.timeouts import THREAD_TIMEOUT_S
 
 TICK_S = 0.25
 LEAVE_WAIT_S = 2.0
@@ -189,7 +190,7 @@ class Board:
         self._send(self._neighbors, _Kind.LEFT)
         # A message to itself wakes the listener.
         self._peers.messenger.send(self._peers.messenger.contact.name, self._peers.channel, "", b"")
-        self._thread.join()
+        self._thread.join(THREAD_TIMEOUT_S)
 
     # The communicator
 
