@@ -179,6 +179,8 @@ class Checks:
         """Changes from averaging to exact DDP, which must make the replicas equal."""
         training = self._create()
         self._train(training)
+        for _ in range(BLOCK_STEPS):  # the evaluation has made the replicas equal
+            training.step()
         with training.model.join():  # whose end would broadcast the weights, and so hide a fault
             for _ in range(BLOCK_STEPS):
                 training.step()
@@ -200,6 +202,8 @@ class Checks:
         # The averager exists after the backward pass, and begins its rounds after this hook.
         training.optimizer.register_step_pre_hook(lambda *_: observe_rounds(compute))
         training.step()
+        # A last pause would let the round end first. A program that fails exits without one.
+        _background().pauses.close()
         if _averager().is_member:
             has_begun.wait()  # the supervisor detects a hang
         return training
@@ -257,10 +261,14 @@ def _expect(condition: Any, problem: str) -> None:
         raise CheckError(problem)
 
 
-def _averager() -> Any:
+def _background() -> Any:
     background = current_coordinator().background
     _expect(background, "the training is not being averaged")
-    return background and background.averager
+    return background
+
+
+def _averager() -> Any:
+    return _background().averager
 
 
 def observe_rounds(observe: Callable[[], None]) -> None:

@@ -122,7 +122,7 @@ class Training:
 
     @torch.no_grad()
     def evaluate(self) -> float:
-        """Returns the loss of this rank's replica on held-out inputs."""
+        """Returns the loss on held-out inputs."""
         return self._loss(self.network, self._held_out).item()
 
     def _loss(self, model: nn.Module, inputs: Tensor) -> Tensor:

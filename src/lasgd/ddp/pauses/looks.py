@@ -127,7 +127,7 @@ class Looks:
 
     def watches(self, module: nn.Module | None) -> bool:
         """Returns whether a call concerns a watched model, or None any, on the training thread."""
-        if self.is_inside:
+        if self.is_inside or _current is not self:
             return False
         if module is not None and module not in self._modules:
             # A DDP wrapper or an engine stands for the model in it.
