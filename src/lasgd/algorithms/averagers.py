@@ -243,9 +243,12 @@ OVERFLOW_WEIGHT = 0.5
 class GradientAverager(BlockingAverager):
     """Runs synchronous SGD, whose average may also come at the end of a backward pass."""
 
-    spreads_overflow = False
-    """Whether NaN or Inf on one rank reaches all gradients, as under DDP, for a GradScaler."""
+    _spreads_overflows = False
     _has_overflowed = False
+
+    def spread_overflows(self) -> None:
+        """Makes NaN or Inf on one rank reach all gradients, as under DDP, for a GradScaler."""
+        self._spreads_overflows = True
 
     def before_step(self) -> None:
         """Also ends the run if the script steps with an overflow, which all ranks have then."""
@@ -254,7 +257,7 @@ class GradientAverager(BlockingAverager):
             self.run_state.end_now(EndReason.DIVERGED)
 
     def _answer(self, request: Any) -> Answer:
-        if not self.spreads_overflow or not request.sent.is_gradient:
+        if not self._spreads_overflows or not request.sent.is_gradient:
             return super()._answer(request)
         # A weight of 0 on all ranks would end the run, although the script may skip the step.
         sent = replace(request.sent, weight=request.sent.weight or OVERFLOW_WEIGHT)

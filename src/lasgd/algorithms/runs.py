@@ -177,7 +177,7 @@ class AveragedBackward(nn.Module):
         self.module = module
         self.watch = GradientWatch(module, averager)
         self._averages = True
-        averager.spreads_overflow = True
+        averager.spread_overflows()
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Runs the module."""

@@ -380,7 +380,7 @@ class PausingRounds(Rounds):
             self._due_s = None  # the rest is no part of the next round's duration
         # Before the snapshot, which then has all that a rank has handed over when it is ready.
         self._status = self._board.read_status()
-        if self._status[0]:  # the mean stands still for as long as a write is undecided
+        if self._status[0]:  # the mean stalls for as long as a write is undecided
             self.replica.writes.stop_waiting()
 
     def wait_mean(self, request: AllReduceMean) -> AllReduceResult:
