@@ -30,7 +30,7 @@ from mirror_transport import MirrorTransport
 from shared.reporting import FOLDER, Bar, Report, make_parser, result_path, run_card
 
 NAME = "cycle_cost"
-BASELINE = "43318c75"
+BASELINE = "2c827c09"
 MAX_RATIO = 2 / 3
 REPETITIONS = 5
 WIDTH = 1024
@@ -75,10 +75,11 @@ def time_cycles(wire: str, width: int) -> float:
     return 1e9 * cycle_s / sum(parameter.numel() for parameter in model.parameters())
 
 
-def measure(source: Path, wire: str, is_quick: bool) -> float:
-    """Runs `time_cycles` with the package in `source`."""
-    command = [sys.executable, __file__, "--time", wire, *["--quick"] * is_quick]
-    environment = os.environ | {"PYTHONPATH": str(source)}
+def measure(tree: Path, wire: str, is_quick: bool) -> float:
+    """Runs the `time_cycles` of the commit in `tree`, which knows where its modules are."""
+    script = tree / "benchmarks" / "overhead" / Path(__file__).name
+    command = [sys.executable, script, "--time", wire, *["--quick"] * is_quick]
+    environment = os.environ | {"PYTHONPATH": str(tree / "src")}
     return float(subprocess.check_output(command, env=environment, timeout=TIMEOUT_S))
 
 
@@ -94,11 +95,9 @@ def main() -> int:
 
     report = Report(NAME, run_card({"baseline": arguments.baseline}, [0]))
     with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.check_output(
-            ["git", "archive", arguments.baseline, "src"], cwd=FOLDER.parent
-        )
+        archive = subprocess.check_output(["git", "archive", arguments.baseline], cwd=FOLDER.parent)
         subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-        sources = [Path(folder, "src"), FOLDER.parent / "src"]
+        sources = [Path(folder), FOLDER.parent]
         for wire in arguments.wires:
             pairs = [
                 [measure(source, wire, arguments.quick) for source in sources]

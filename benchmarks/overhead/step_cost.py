@@ -7,8 +7,7 @@ and a step has one of two things in place of the forward and the backward pass:
                 is the cost on the training thread.
     computing   It multiplies matrices on one core per rank, which the communicator must share.
 
-The default pace of rounds changes during a warm-up, so these blocks skip it. Waiting steps are also
-measured with a round in every step, as a run begins, and with rare rounds.
+Waiting steps are also measured with a round in every step, and with rare rounds.
 
     python benchmarks/overhead/step_cost.py
 """
@@ -25,7 +24,6 @@ import timeit
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from unittest import mock
 
 import torch
 import torch.distributed as dist
@@ -34,7 +32,6 @@ from torch import nn
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 import lasgd
-from lasgd.averaging.agreement import round_plan
 from lasgd.lab.recipe.models import BUILT_IN
 from shared.char_lm import WIDTH, CharTransformer
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
@@ -102,7 +99,6 @@ def mean_step_s(
     return seconds / TIMED_STEPS
 
 
-@mock.patch.object(round_plan, "PACE_RAMP_STEPS", 1)
 def run_rank(pairs: int) -> None:
     """Measures all cases. Rank 0 prints each one's pairs of step times, without and with lasgd."""
     torch.set_num_threads(1)
