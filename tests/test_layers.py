@@ -188,9 +188,11 @@ def test_nothing_that_ranks_decide_reads_the_wall_clock():
         for name, path in MODULES.items()
         if deciding.match(name) and reading.search(path.read_text(encoding="utf-8"))
     ]
-    # These tell the age of a local file, or order the failures of one machine's processes.
+    # These tell the age of a local file or whether it has changed, or order
+    # the failures of one machine's processes.
     assert readers == [
         "launcher.network.listener",
         "launcher.processes.rank_main",
         "launcher.processes.supervisor",
+        "launcher.sync.listings",
     ]

@@ -20,7 +20,7 @@ PORTABLE_NAMES = {
         *("access", "close", "cpu_count", "devnull", "dup2", "environ", "fsdecode", "fsencode"),
         *("fstat", "fsync", "getcwd", "getpid", "getppid", "link", "listdir", "open", "path"),
         *("pathsep", "replace", "scandir", "sep", "set_inheritable", "stat", "strerror", "urandom"),
-        *("chdir", "fspath", "makedirs", "utime"),
+        *("chdir", "fspath", "lstat", "makedirs", "readlink", "utime"),
     },
     "signal": {
         *("SIGINT", "SIGTERM", "SIG_DFL", "SIG_IGN", "Signals", "default_int_handler"),

@@ -25,7 +25,7 @@ from lasgd.averaging.interface import status as header
 from lasgd.averaging.interface.status import SHARED_STATISTICS, Health, RankRequestFlags
 from lasgd.elastic.lighthouse.membership_service import MembershipService
 from lasgd.elastic.recording.rank_reports import RankReport
-from lasgd.launcher.ddp.attempts import AttemptReport, AttemptStatus
+from lasgd.launcher.ddp.offers import AttemptReport, AttemptStatus
 from lasgd.launcher.elastic.run_outcome import ElasticReport, ElasticStatus
 from lasgd.network.messaging.key_value_service import KeyValueService
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION

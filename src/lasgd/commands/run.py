@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import Group, Parameter
 
@@ -17,15 +17,17 @@ from lasgd.commands.options import FLATTEN
 from lasgd.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
 from lasgd.launcher.ddp import ssh_hosts
-from lasgd.launcher.ddp.attempts import AttemptRegistry, RunSettings
+from lasgd.launcher.ddp.attempts import AttemptRegistry
 from lasgd.launcher.ddp.job import Job, JobRunner, check_command, exit_on_signal
+from lasgd.launcher.ddp.offers import RunSettings
 from lasgd.launcher.elastic.hosting import ANNOUNCE_AFTER_S, Lighthouse
 from lasgd.launcher.elastic.local_ranks import ElasticAgent
 from lasgd.launcher.network.invitation import INVITATION, PROMPT, Invitation
-from lasgd.launcher.network.listener import LighthouseOptions, Listener
+from lasgd.launcher.network.listener import LighthouseOptions, Listener, ListenerOptions
 from lasgd.launcher.processes.gpus import visible_gpus
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
+from lasgd.launcher.sync.shared_folder import check_folder
 from lasgd.network.messaging.interfaces import LOOPBACK
 from lasgd.network.messaging.protocol import MAX_SECONDS
 from lasgd.network.messaging.secret import Secret, private_folder
@@ -43,8 +45,12 @@ HELP = (
 )
 USAGE = "Usage: lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
 MIN_TIMEOUT_S = 5.0
+RESTARTS_WITH_RANGE = 10
+
+_MACHINES = re.compile(r"\s*([0-9]{1,9})\s*(?::\s*([0-9]{1,9})\s*)?")
 
 _DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "wait", "timeout", "renew_invitation")
+_DDP_OPTIONS += ("sync",)
 _INVITATION_OPTIONS = ("join", "renew_invitation", *vars(LighthouseOptions()))
 _FLAGS = ("-h", "-m", "--module", "--keep-backend", "--allow-differences", "--renew-invitation")
 _FLAGS += ("--elastic", "--verbose", "--help")
@@ -53,6 +59,31 @@ _FLAGS += ("--elastic", "--verbose", "--help")
 _DDP = Parameter(group=Group("Options for DDP programs", sort_key=1))
 _ELASTIC = Parameter(group=Group("Options for scripts that call lasgd.attach", sort_key=2))
 _FIRST_MACHINE = Parameter(name="*", group=Group("Options of the first machine", sort_key=3))
+
+
+@dataclass(frozen=True, kw_only=True)
+class FirstMachineOptions(ListenerOptions):
+    """The command-line options that only the first machine needs."""
+
+    machines: str = "1"
+    """Number of machines to wait for. With MIN:MAX, a DDP program restarts with as many as are
+    there, and admits further ones after a checkpoint."""
+
+    def read_range(self) -> tuple[int, int]:
+        """Returns the least and the largest number of machines. Raises ConfigurationError."""
+        if match := _MACHINES.fullmatch(self.machines):
+            minimum, maximum = int(match[1]), int(match[2] or match[1])
+            if 1 <= minimum <= maximum <= MAX_MACHINES:
+                return minimum, maximum
+        raise ConfigurationError(
+            f"--machines should be at least 1 and at most {MAX_MACHINES}, as in 2 or in the range "
+            f"1:4, got {self.machines!r}"
+        )
+
+    def for_lighthouse(self) -> LighthouseOptions:
+        """Returns the same options with the least number of machines."""
+        values: dict[str, Any] = vars(self) | {"machines": self.read_range()[0]}
+        return LighthouseOptions(**values)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,8 +98,11 @@ class RunOptions:
     ranks: Annotated[int | None, Parameter(alias=("--nproc-per-node", "--nproc_per_node"))] = None
     """Number of processes to start. Default: one per GPU, or 1."""
     max_restarts: int | None = None
-    """Maximum number of restarts of all ranks (default: 0), or of single lost ranks with --elastic
-    (default: 10)."""
+    """Maximum number of restarts of all ranks (default: 0, or 10 with --machines MIN:MAX), or of
+    single lost ranks with --elastic (default: 10)."""
+    sync: Annotated[str | None, _DDP, Parameter(metavar="FOLDER")] = None
+    """Folder of the program's checkpoints. They are copied between the machines, so that each has
+    the newest complete one at every start. Give it on all machines."""
     hosts: Annotated[str | None, _DDP] = None
     """Comma-separated hosts on which SSH starts the command, in the same folder and environment."""
     keep_backend: Annotated[bool, _DDP] = False
@@ -77,9 +111,9 @@ class RunOptions:
     """Start even if the machines have different scripts or arguments. Set it on the first one."""
     timeout: Annotated[float | None, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = None
     """Seconds after which an unresponsive machine counts as lost. Set it on the first machine.
-    Default: the timeout of the program's process group."""
+    Default: 60 while a restart is possible, else the timeout of the program's process group."""
     wait: Annotated[float, _DDP] = 900.0
-    """Seconds to wait for the other machines at the start."""
+    """Seconds to wait for the other machines at the start, and for a replacement at a restart."""
     renew_invitation: Annotated[bool, _DDP] = False
     """Make a new invitation on the first machine. Otherwise the old one stays valid until it has
     not been used for a week."""
@@ -89,7 +123,9 @@ class RunOptions:
     """`sync` gives this machine's processes one group, for DDP. Implies --elastic."""
     verbose: Annotated[bool, _ELASTIC] = False
     """Also print how the machines are averaged."""
-    hosting: Annotated[LighthouseOptions, _FIRST_MACHINE] = field(default_factory=LighthouseOptions)
+    hosting: Annotated[FirstMachineOptions, _FIRST_MACHINE] = field(
+        default_factory=FirstMachineOptions
+    )
 
 
 def delimit_command(tokens: Sequence[str]) -> list[str]:
@@ -145,16 +181,26 @@ def _run_ddp(
     options: RunOptions, command: ProgramCommand, join_command: str, stack: ExitStack
 ) -> int:
     """Runs a DDP program on the --hosts, or on this machine as one of several."""
-    job = Job(command, options.ranks, options.wait, options.keep_backend)
+    job = Job(command, options.ranks, options.wait, options.keep_backend, options.sync)
     check_command(command)
+    if options.sync is not None:
+        check_folder(options.sync)
     hosts = ssh_hosts.parse_hosts(options.hosts)
     invitation = None if hosts else Invitation.given(options.join, options.hosting.address)
     if invitation is not None:
         outcome = JobRunner(job, invitation).wait_ended()
     else:
-        machines = len(hosts) or options.hosting.machines
+        minimum, maximum = (len(hosts), len(hosts)) if hosts else options.hosting.read_range()
+        max_restarts = options.max_restarts
+        if max_restarts is None:
+            max_restarts = RESTARTS_WITH_RANGE if maximum > minimum else 0
         settings = RunSettings(
-            machines, options.max_restarts or 0, options.timeout, options.allow_differences
+            minimum,
+            max_restarts,
+            options.timeout,
+            options.allow_differences,
+            extra_machines=maximum - minimum,
+            admits_machines=maximum > 1 and not hosts,
         )
         registry = AttemptRegistry(settings)
         invitation = _serve(options, join_command, registry, stack)
@@ -172,8 +218,8 @@ def _serve(
     options: RunOptions, join_command: str, registry: AttemptRegistry, stack: ExitStack
 ) -> Invitation:
     """Serves `registry`, and returns its invitation for this machine."""
-    hosting = options.hosting
-    if hosting.machines == 1 and not options.renew_invitation:  # nobody needs to be invited
+    hosting = options.hosting.for_lighthouse()
+    if not (registry.settings.admits_machines or options.renew_invitation):
         secret = Secret.generate()
         server = stack.enter_context(StoreServer(LOOPBACK, 0, secret, [registry]))
         return Invitation(server.address, secret)
@@ -193,7 +239,7 @@ def _run_elastic(
     count = options.ranks or max(1, len(gpus))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
     if lighthouse is None:
-        lighthouse = Lighthouse(options.hosting, join_command, command.words[0])
+        lighthouse = Lighthouse(options.hosting.for_lighthouse(), join_command, command.words[0])
         stack.enter_context(lighthouse)
 
     def rank_command(rank: int, local_rank: int) -> RankCommand:
@@ -228,10 +274,13 @@ def _check_options(options: RunOptions) -> None:
         raise ConfigurationError(
             f"--timeout should be a number of seconds from {MIN_TIMEOUT_S:g} on"
         )
-    if options.hosting.machines > MAX_MACHINES:
-        raise ConfigurationError(f"--machines should be at most {MAX_MACHINES}")
+    minimum, maximum = options.hosting.read_range()
+    if options.elastic and maximum > minimum:
+        raise ConfigurationError(
+            "--elastic admits machines at any time, so --machines needs only the number to wait for"
+        )
     values = vars(options) | vars(options.hosting)
-    defaults = vars(RunOptions()) | vars(LighthouseOptions())
+    defaults = vars(RunOptions()) | vars(FirstMachineOptions())
     for option, excluded in (("elastic", _DDP_OPTIONS), ("hosts", _INVITATION_OPTIONS)):
         for name in excluded:
             if values[option] and values[name] != defaults[name]:
@@ -250,6 +299,8 @@ def _join_command(options: RunOptions, arguments: Sequence[str]) -> str:
         prefix += ["--within-node", "sync"]
     if options.keep_backend:
         prefix.append("--keep-backend")
+    if options.sync is not None:
+        prefix += ["--sync", portable_path(options.sync)]
     if options.module:
         prefix.append("-m")
     words = quote_command([*prefix, *map(portable_path, arguments)])

@@ -6,27 +6,31 @@ import msgspec
 import pytest
 
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
-from lasgd.launcher.ddp.attempts import (
-    ROOT_CAUSE_S,
-    AttemptRegistry,
+from lasgd.launcher.ddp.attempts import LAST_CALL_S, ROOT_CAUSE_S, AttemptRegistry
+from lasgd.launcher.ddp.command_digests import digest_parts, find_differences
+from lasgd.launcher.ddp.history import History, Start
+from lasgd.launcher.ddp.offers import (
     AttemptReport,
     AttemptStatus,
     Offer,
     Outcome,
+    Positions,
     RunSettings,
 )
-from lasgd.launcher.ddp.command_digests import digest_parts, find_differences
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION
 
 FAILURE = Outcome(3, "rank 1 has failed", restarts=True)
+NOTICE = Outcome(143, "a machine has left", restarts=True, cause="notice")
 
 
 class Run:
     """Agents are numbers, and those that end in 0 belong to the first machine."""
 
-    def __init__(self, machines=2, restarts=0):
+    def __init__(self, machines=2, restarts=0, extra=0, timeout_s=60):
         self.now_s = 0.0
-        self.service = AttemptRegistry(RunSettings(machines, restarts, 60), lambda: self.now_s)
+        self.history = History()
+        settings = RunSettings(machines, restarts, timeout_s, extra_machines=extra)
+        self.service = AttemptRegistry(settings, lambda: self.now_s)
 
     def request(self, agent, version=PROTOCOL_VERSION, **fields) -> AttemptStatus:
         report = AttemptReport(f"{agent:016}", **{"host": f"host{agent % 10}"} | fields)
@@ -35,11 +39,26 @@ class Run:
         self.service.handle_request("attempt", arguments, replies.extend)
         return msgspec.json.decode(replies[0], type=AttemptStatus)
 
-    def join(self, agent, ticket="", **fields):
+    def offer(self, agent, ticket="", command=(), **fields):
         index = agent % 10
         ticket = self.service.tickets[0] if index == 0 else ticket
-        offer = Offer(ticket, index + 1, f"host{index}:1", {}, False)
-        return self.request(agent, offer=offer, **fields).assignment
+        offer = Offer(ticket, index + 1, f"host{index}:1", dict(command), False, str(index))
+        return self.request(agent, offer=offer._replace(history=self.history), **fields)
+
+    def join(self, agent, ticket="", **fields):
+        return self.offer(agent, ticket, **fields).assignment
+
+    def remember(self, outcome, has_saved=True, machines=2):
+        """Adds a start to the history that the agents bring."""
+        start = Start(
+            machines, 2, 9, 1.0, 1.0, 0.5, has_saved, outcome.cause, outcome.exit_code, ""
+        )
+        self.history = self.history.add(start)
+
+    def train(self, *agents, position, saved=0):
+        """Returns the outcome after all agents have reported a position."""
+        positions = Positions(position, position, saved)
+        return [self.report(agent, positions=positions) for agent in 2 * agents][-1]
 
     def start(self, *agents):
         return [self.join(agent) for agent in 2 * agents][-1]
@@ -48,6 +67,7 @@ class Run:
         if own is not None:
             fields["state"] = "failed" if own.exit_code else "finished"
             fields |= {"exit_code": own.exit_code, "reason": own.message, "restarts": own.restarts}
+            fields["cause"] = own.cause
         return self.request(agent, **fields).outcome
 
     def disconnect(self, agent):
@@ -91,6 +111,7 @@ def test_the_first_failure_decides_and_restarts_are_limited():
     run = Run(restarts=1)
     run.start(0, 1)
     assert run.report(1, FAILURE) == run.report(0, Outcome(1, "a consequence")) == FAILURE
+    run.remember(FAILURE)
     assert run.service.outcome is None and run.start(10, 11).attempt == 1
     assert run.report(11, FAILURE) == run.service.outcome == FAILURE._replace(restarts=False)
 
@@ -130,6 +151,104 @@ def test_a_closed_connection_does_not_end_an_attempt_before_the_timeout():
     run.disconnect(1)
     run.now_s = 59
     assert run.report(0) is None and run.report(1) is None
+
+
+def test_a_killed_machine_is_named_as_soon_as_a_rank_misses_it():
+    run = Run()
+    run.start(0, 1)
+    run.disconnect(1)
+    assert "host1 is lost" in run.report(0, Outcome(1, "a consequence"), is_peer_error=True).message
+
+
+def test_a_machine_that_is_killed_before_the_first_step_is_not_waited_for():
+    run = Run(restarts=1)
+    run.start(0, 1)
+    run.disconnect(1)
+    assert run.report(0).restarts
+
+
+@pytest.mark.parametrize(("restarts", "is_lost"), [(0, False), (1, True)])
+def test_a_minute_of_silence_ends_only_an_attempt_that_can_be_restarted(restarts, is_lost):
+    run = Run(restarts=restarts, timeout_s=None)
+    run.start(0, 1)
+    run.now_s = 61
+    assert (run.report(0) is not None) == is_lost
+
+
+def test_a_first_start_with_room_waits_for_further_machines_until_none_has_come_for_a_while():
+    run = Run(1, restarts=1, extra=2)
+    assert run.start(0, 1) is None
+    run.now_s = LAST_CALL_S + 1
+    assert list(run.start(0, 1).ranks) == ["host0", "host1"]
+    assert Run(1, restarts=1, extra=2).start(0, 1, 2)
+
+
+def test_a_restart_waits_for_the_machines_that_stay_and_not_for_one_that_has_left():
+    run = Run(1, restarts=1, extra=2)
+    run.start(0, 1, 2)
+    run.report(2, NOTICE)
+    run.remember(NOTICE)
+    assert run.join(10) is None
+    assert list(run.join(11).ranks) == ["host0", "host1"]
+
+
+def test_a_further_machine_ends_an_attempt_after_the_next_checkpoint_and_costs_no_restart():
+    run = Run(1, restarts=1, extra=1)
+    run.remember(FAILURE, machines=1)
+    run.start(0)
+    run.train(0, position=60, saved=50)
+    run.offer(1)
+    assert run.offer(1).is_waiting and run.train(0, position=99, saved=50) is None
+    assert run.train(0, position=100, saved=100) is None  # the save may still be in progress
+    outcome = run.train(0, position=101, saved=100)
+    assert outcome.restarts and outcome.message == "host1 has arrived"
+    run.remember(outcome)
+    assert run.history.restarts == 1 and len(run.start(10, 1).ranks) == 2
+
+
+def test_a_spare_machine_waits_without_disturbing_the_job_and_ends_with_it():
+    run = Run(restarts=1)
+    run.start(0, 1)
+    run.offer(2)
+    assert run.train(0, 1, position=101, saved=100) is None and run.offer(2).is_waiting
+    run.report(0, Outcome())
+    run.report(1, Outcome())
+    assert run.offer(2).outcome == Outcome(0, "the job has finished without this machine")
+
+
+def test_a_further_machine_with_another_command_is_refused_alone():
+    run = Run(restarts=1, extra=1)
+    run.now_s = run.start(0, 1) or LAST_CALL_S + 1
+    run.start(0, 1)
+    assert "differ in --lr" in run.offer(2, command={"--lr": "1"}).outcome.message
+    assert run.report(0) is None
+
+
+def test_a_repeated_first_machine_waits_for_the_old_ones_and_continues_their_history():
+    run = Run(1, restarts=5, extra=3)
+    assert run.report(1).restarts  # through the connection to the previous command
+    run.now_s = LAST_CALL_S + 1
+    assert run.start(0) is None
+    run.disconnect(1)
+    run.remember(FAILURE)
+    assert run.join(11).attempt == 1
+
+
+@pytest.mark.parametrize("has_saved", [False, True])
+def test_the_third_equal_failure_without_a_checkpoint_ends_the_run(has_saved):
+    run = Run(restarts=20)
+    run.remember(FAILURE, has_saved)
+    run.remember(FAILURE, has_saved=False)
+    run.start(0, 1)
+    outcome = run.report(1, FAILURE)
+    assert outcome.restarts == has_saved and outcome.message.startswith(FAILURE.message)
+
+
+def test_the_ranks_stop_after_the_largest_position_once_all_machines_hold_theirs():
+    run = Run(restarts=1)
+    run.start(0, 1)
+    assert run.request(0, held_at=7).stop_at is None
+    assert run.request(1, held_at=4).stop_at == 7
 
 
 def test_a_machine_with_another_version_learns_ours_and_does_not_join():

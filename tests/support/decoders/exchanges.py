@@ -32,7 +32,8 @@ from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.elastic.checkpoint import transfer
 from lasgd.elastic.membership.initial_sync import compare_details
 from lasgd.elastic.recording.rank_reports import RankReport, rank_record
-from lasgd.launcher.ddp.attempts import AttemptRegistry, AttemptReport, Offer, Outcome, RunSettings
+from lasgd.launcher.ddp.attempts import AttemptRegistry
+from lasgd.launcher.ddp.offers import AttemptReport, Offer, Outcome, RunSettings
 from lasgd.network.messaging.key_value_service import RequestRejected
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION, decode, encode
 from lasgd.network.rendezvous.broadcast import (

@@ -98,6 +98,7 @@ class Coordinator:
         self._choice = Choice()
         self._times = Collator[IterationTimes](cluster.leaders)
         self._kind: Kind = "exact"  # of the current iteration
+        self.total_passes = 0
         self._passes = 0  # of the current training
         self._cost_s = 0.0  # that averaging is expected to add to an iteration
         self._earlier_saved_s = 0.0  # before the latest trial
@@ -205,6 +206,7 @@ class Coordinator:
         """
         times = self._end_iteration(timer) if timer.begins_iteration(id(reduction)) else []
         self._passes += 1
+        self.total_passes += 1
         self._has_new_pass = True
         trained = [each for each in self._reductions if each.first_forward_s is not None]
         self._optimizers.add_pass(is_only_wrapper=len(trained) == 1)

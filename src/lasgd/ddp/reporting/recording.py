@@ -5,8 +5,9 @@ from __future__ import annotations
 import importlib.util
 import os
 
-from lasgd.ddp.reporting.monitor import Monitor
+from lasgd.ddp.reporting.monitor import DdpStats, Monitor
 from lasgd.errors import LasgdError
+from lasgd.network.backend.rank_environment import Launch
 from lasgd.records.folder.reuse import set_aside_earlier_run
 from lasgd.records.folder.run_info import RunRecord, Status, environment, write_run
 from lasgd.records.metrics_logger import MetricsLogger
@@ -24,14 +25,19 @@ class DdpRecorder(ProgressRecorder):
     def __init__(self, folder: str, monitor: Monitor, model: str, world_size: int):
         super().__init__(os.path.expanduser(trim(folder)))
         self._monitor = monitor
+        launch = Launch.from_environment()
+        self._earlier = launch and launch.earlier
         self._notes = monitor.notes
+        if self._earlier:
+            self._notes[:0] = self._earlier.notes
         self._world_size = world_size
         self._has_warned = False
         self._logger: MetricsLogger | None = None
         settings = {"algorithm": "lasgd", "model": model, "axis": "steps"}
-        logger = MetricsLogger(monitor.stats, self._warn_once)
+        logger = MetricsLogger(self._read_stats, self._warn_once)
         try:
-            set_aside_earlier_run(self.folder)
+            if not self._earlier:
+                set_aside_earlier_run(self.folder)
             self.register(0, str(os.getpid()), settings)
             self._logger = logger
             logger.add_sink(self)
@@ -44,6 +50,14 @@ class DdpRecorder(ProgressRecorder):
             self._warn_once(f"{reason}. Training continues")
         logger.start()
 
+    def _read_stats(self) -> DdpStats:
+        """Counts from the beginning of the job, so that the curves of its starts do not overlap."""
+        stats = self._monitor.stats()
+        if self._earlier:
+            stats.steps += self._earlier.steps
+            stats.elapsed_s += self._earlier.elapsed_s
+        return stats
+
     def stop_logging(self) -> None:
         """Writes the last statistics, and closes the trackers."""
         if self._logger is not None:
@@ -53,6 +67,9 @@ class DdpRecorder(ProgressRecorder):
     def write_result(self, status: Status, error: str) -> None:
         """Writes run.json, and releases the folder."""
         if self._logger is None:
+            return
+        if self._earlier:  # only the launcher knows whether the job has ended
+            self.release()
             return
         record = RunRecord(
             status=status,

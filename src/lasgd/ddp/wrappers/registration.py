@@ -126,6 +126,11 @@ def stats() -> dict[str, float]:
     return {}
 
 
+def count_passes() -> int:
+    """Returns the number of synchronized passes so far, which is the same on all ranks."""
+    return sum(coordinator.total_passes for coordinator in _coordinators.values())
+
+
 def _find_exit_error() -> BaseException | None:
     """Returns the exception that ends the program, if any."""
     error = sys.exception() or getattr(sys, "last_value", None)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import tempfile
 from abc import ABC, abstractmethod
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Generic
 
@@ -29,12 +29,12 @@ class Agent(ABC, Generic[Report, Status]):
         rules: StopRules,
         stack: ExitStack,
     ):
-        """`stack` closes `heartbeat`, and removes the folder through which the ranks report."""
+        """`stack` removes the folder through which the ranks report."""
         self.supervisor = ProcessSupervisor(
             {}, on_poll=self._poll, tolerate_failure=self._tolerate_failure, rules=rules
         )
         """Starts the ranks when it is entered, and leaves none of them running on exit."""
-        self._heartbeat = stack.enter_context(closing(heartbeat))
+        self._heartbeat = heartbeat
         self._secret = secret
         folder = tempfile.TemporaryDirectory(prefix="lasgd-", ignore_cleanup_errors=True)
         self._folder = Path(stack.enter_context(folder))

@@ -1,37 +1,37 @@
 """The first machine's registry, which starts each attempt of a DDP program and decides its outcome.
 
-An agent reports an `Offer` until it gets an `Assignment`, and has a new connection in each attempt.
-An attempt succeeds when all machines have succeeded, and fails with the first failure.
+An attempt succeeds when all machines have succeeded, and ends with the first failure. It also ends
+just after a checkpoint if a further machine is waiting.
 """
 
 from __future__ import annotations
 
 import math
 import os
+import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Annotated, NamedTuple
 
-from msgspec import Meta
-
-from lasgd.launcher.control.heartbeat import ExitCode, MachineReport, RunStatus
-from lasgd.launcher.control.machine_registry import MAX_MACHINES, Machine, MachineRegistry
+from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S
+from lasgd.launcher.control.machine_registry import Machine, MachineRegistry
 from lasgd.launcher.ddp.command_digests import find_differences
-from lasgd.network.messaging.protocol import (
-    MAX_TEXT_LENGTH,
-    PROTOCOL_VERSION,
-    Address,
-    Count,
-    Label,
-    RandomId,
-    Seconds,
+from lasgd.launcher.ddp.history import History
+from lasgd.launcher.ddp.offers import (
+    DEFAULT_TIMEOUT_S,
+    REFUSED,
+    Assignment,
+    AttemptReport,
+    AttemptStatus,
+    Offer,
+    Outcome,
+    RunSettings,
+    disappearance,
+    silence,
 )
+from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
+from lasgd.network.messaging.protocol import MAX_TEXT_LENGTH, PROTOCOL_VERSION
 from lasgd.system.timeouts import POLL_INTERVAL_S
-
-MAX_LOCAL_RANKS = 256
-REFUSED = 2
-"""The exit code for a mistake in the command or the program."""
 
 REPLY_AFTER_S = 1.0
 """Several heartbeats fit into the shortest timeout."""
@@ -39,105 +39,41 @@ ROOT_CAUSE_S = 5.0
 """A rank's PeerError decides an attempt only if no other failure is reported within this time."""
 LINGER_S = 3.0
 """After a failure, the server stays this long for the machines that have not learned of it."""
-DEFAULT_TIMEOUT_S = 1800.0
-"""PyTorch's default timeout, which applies until the program has created its process group."""
 OUTAGE_S = 60.0
 """After a success, the server stays this long for machines that are cut off."""
-
-LocalRanks = Annotated[int, Meta(ge=1, le=MAX_LOCAL_RANKS)]
-
-
-class RunSettings(NamedTuple):
-    """The settings that the first machine decides for all machines."""
-
-    machines: Count
-    max_restarts: Count
-    timeout_s: Seconds | None
-    """The user's timeout. Without one, each agent reports that of its program."""
-    allows_differences: bool = False
-
-
-class Offer(NamedTuple):
-    """What a machine would contribute to an attempt."""
-
-    ticket: Label
-    """One of `AttemptRegistry.tickets`, or "" on a machine that has joined by invitation."""
-    ranks: LocalRanks
-    address: Address
-    """The address at which the machine could host PyTorch's own store."""
-    command: dict[str, Label]
-    """The digests of the parts of the machine's command, from `digest_parts`."""
-    keeps_backend: bool
-
-
-class Outcome(NamedTuple):
-    """How an attempt has ended, or how the ranks of one machine have ended."""
-
-    exit_code: int = 0
-    message: str = ""
-    restarts: bool = False
-    """Whether another attempt follows. For one machine, whether a restart might help."""
-
-
-class Assignment(NamedTuple):
-    """A machine's place in an attempt."""
-
-    settings: RunSettings
-    run_id: RandomId
-    attempt: Count
-    ranks: Annotated[dict[str, LocalRanks], Meta(max_length=MAX_MACHINES)]
-    """The number of ranks of each machine, by a unique name and in rank order."""
-    name: str
-    master_address: Address
-
-
-class AttemptReport(MachineReport, frozen=True):
-    """The state of a machine in one attempt."""
-
-    operation = "attempt"
-
-    offer: Offer | None = None
-    """None once the machine has its assignment."""
-    timeout_s: Seconds | None = None
-    """The timeout of the program's process group, once the machine has started its ranks."""
-    exit_code: ExitCode = 0
-    restarts: bool = False
-    is_peer_error: bool = False
-    """Whether the failure is probably the consequence of another one."""
-
-    @property
-    def outcome(self) -> Outcome:
-        """How the machine's ranks have ended, unless they are running."""
-        return Outcome(self.exit_code, self.reason, self.restarts)
-
-
-class AttemptStatus(RunStatus, frozen=True):
-    """The status of the attempt in which a machine takes part."""
-
-    assignment: Assignment | None = None
-    """Only in the reply to an offer."""
-    restarts: bool = False
-
-    @property
-    def outcome(self) -> Outcome | None:
-        """The outcome of the attempt, once it is decided."""
-        if self.exit_code is None:
-            return None
-        return Outcome(self.exit_code, self.summary, self.restarts)
+LAST_CALL_S = 10.0
+"""A first start with room for further machines waits this long after the latest arrival."""
+REJOIN_S = 2.0
+"""The time that an agent may take from closing one connection to offering through the next."""
+STARTUP_S = 60.0
+"""For this long, a start without a step has no work to lose. After that, its program may be one
+whose steps cannot be seen."""
+MAX_REPEATS = 3
+"""This many equal failures in a row, with no checkpoint in between, end the run."""
 
 
 @dataclass
 class _Attempt:
-    number: int
-    timeout_s: float
+    timeout_s: float  # of the program's process group
+    history: History = field(default_factory=History)
     machines: dict[str, Machine[AttemptReport]] = field(default_factory=dict)  # by unique name
+    offers: dict[str, Offer] = field(default_factory=dict)  # likewise
+    started_s: float = math.inf
+    saved: int = 0  # the position of the latest complete checkpoint
+    admits_after: int | None = None  # `saved` when a further machine has arrived
     outcome: Outcome | None = None
     decided_s: float = math.inf
     peer_error: tuple[float, Outcome] | None = None  # the first one, and when it has arrived
 
+    @property
+    def stop_at(self) -> int | None:
+        """The position after which all ranks stop, once all machines hold theirs."""
+        held = [machine.report.held_at for machine in self.machines.values()]
+        return None if None in held else max(each or 0 for each in held)
+
 
 class AttemptRegistry(MachineRegistry[AttemptReport]):
-    """Starts each attempt once all machines have joined. Any thread may use the public members."""
+    """Starts each attempt once enough machines are there. Any thread may use the public members."""
 
     def __init__(self, settings: RunSettings, now_s: Callable[[], float] = time.perf_counter):
         super().__init__(AttemptReport, REPLY_AFTER_S, now_s)
@@ -145,9 +81,14 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         self.tickets = [os.urandom(8).hex() for _ in range(settings.machines)]
         """A secret for each position in the order of the machines. Only the agents that this
         command starts get theirs, so a machine that joins by invitation cannot take rank 0."""
+        self._max_machines = settings.machines + settings.extra_machines
         self._run_id = os.urandom(8).hex()
-        self._current = _Attempt(0, settings.timeout_s or DEFAULT_TIMEOUT_S)
+        self._current = _Attempt(settings.timeout_s or DEFAULT_TIMEOUT_S)
+        self._decided: _Attempt | None = None  # the latest attempt that has an outcome
         self._places: dict[str, tuple[_Attempt, Assignment]] = {}  # by connection
+        self._refusals: dict[str, Outcome] = {}  # likewise
+        self._waiting: set[str] = set()  # the connections that may be admitted later
+        self._arrived_s = now_s()  # when the latest machine has arrived
         self._stop: Outcome | None = None
 
     @property
@@ -160,48 +101,75 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         self._stop = self._stop or outcome
 
     def wait_informed(self) -> list[int]:
-        """Waits for the machines to learn the `outcome`, and returns the informed positions."""
-        attempt = self._current
+        """Waits for the machines to learn the last outcome, and returns the informed positions."""
+        attempt = self._decided or self._current
         # After a success, an outage must not make the other machines report a failure.
         linger_s = (self.settings.timeout_s or OUTAGE_S) if self.outcome == Outcome() else LINGER_S
-        deadline_s = time.perf_counter() + linger_s
+        begin_s = time.perf_counter()
+
+        def is_informed(machine: Machine[AttemptReport]) -> bool:
+            return machine.seen_s >= attempt.decided_s or machine.closed_s < math.inf
+
         while True:
-            informed = [
-                position
-                for position, machine in enumerate(attempt.machines.values())
-                if machine.seen_s >= attempt.decided_s or machine.closed_s < math.inf
-            ]
-            if len(informed) == len(attempt.machines) or time.perf_counter() > deadline_s:
+            machines = attempt.machines.values()
+            informed = [position for position, each in enumerate(machines) if is_informed(each)]
+            waited_s = time.perf_counter() - begin_s
+            are_spares_informed = waited_s > 2 * REPLY_AFTER_S or not self._waiting
+            if (len(informed) == len(machines) and are_spares_informed) or waited_s > linger_s:
                 return informed
             time.sleep(POLL_INTERVAL_S)
 
     def _status_for(self, report: AttemptReport) -> AttemptStatus:
         if report.connection not in self._places:
-            if report.offer:
-                return AttemptStatus(PROTOCOL_VERSION)
-            message = "the first machine has ended this run, and has begun another one"
-            return AttemptStatus(PROTOCOL_VERSION, 1, message)
+            return self._status_outside(report)
         attempt, assignment = self._places[report.connection]
-        exit_code, message, restarts = attempt.outcome or (None, "", False)
+        exit_code, message, restarts, cause = attempt.outcome or (None, "", False, "program")
         return AttemptStatus(
             PROTOCOL_VERSION,
             exit_code,
             message,
             has_started=True,
             assignment=assignment if report.offer else None,
+            admits=attempt.admits_after is not None,
+            saved=attempt.saved,
+            stop_at=attempt.stop_at,
             restarts=restarts,
+            cause=cause,
         )
+
+    def _status_outside(self, report: AttemptReport) -> AttemptStatus:
+        """Returns the status for a machine that has no place in an attempt."""
+        if not report.offer:
+            message = "the first machine's command has ended, and it has begun another one"
+            return AttemptStatus(PROTOCOL_VERSION, 1, message, restarts=True, cause="machine")
+        if refusal := self._refusals.get(report.connection):
+            return AttemptStatus(PROTOCOL_VERSION, refusal.exit_code, refusal.message)
+        is_waiting = report.connection in self._waiting
+        # The next command of a sweep arrives after the outcome, and waits for the next run.
+        if self.outcome and (is_waiting or report.offer.history.starts):
+            message = self.outcome.message or "the job has finished without this machine"
+            return AttemptStatus(PROTOCOL_VERSION, self.outcome.exit_code, message)
+        return AttemptStatus(PROTOCOL_VERSION, is_waiting=is_waiting)
+
+    def _add(self, report: AttemptReport) -> Machine[AttemptReport]:
+        self._arrived_s = self._now_s()
+        return super()._add(report)
 
     def _judge(self, now_s: float) -> None:
         attempt = self._current
         if self._stop:
             self._decide(attempt, self._stop)
         if attempt.outcome is None and not attempt.machines:
-            self._start_if_complete(attempt)
+            self._start_if_complete(attempt, now_s)
         if attempt.outcome is None and attempt.machines:
             self._judge_machines(attempt, now_s)
+        if attempt.outcome is None and attempt.machines:
+            self._admit_if_due(attempt, now_s)
 
-    def _start_if_complete(self, attempt: _Attempt) -> None:
+    # Starting an attempt
+
+    def _find_offers(self) -> dict[str, Offer]:
+        """Returns the offers that may be taken, by connection and in rank order."""
         # The connections of earlier attempts would add up to MAX_MACHINES.
         self._machines = {key: each for key, each in self._machines.items() if each.is_connected}
         offers = {
@@ -209,18 +177,54 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             for connection, machine in self._machines.items()
             if machine.report.offer and connection not in self._places
         }
+        self._waiting &= offers.keys()
+        self._refusals = {key: each for key, each in self._refusals.items() if key in offers}
 
         # The order does not depend on who arrives first, so a restart keeps the ranks.
-        def order(connection: str) -> tuple[int, str, str, str]:
+        def order(connection: str) -> tuple[int, bool, str, str, str]:
             report = self._machines[connection].report
             offer = offers[connection]
-            return self._position(offer), report.host, report.place, offer.address
+            is_new = not offer.history.starts
+            return self._position(offer), is_new, report.host, report.place, offer.address
 
-        chosen = sorted(offers, key=order)[: self.settings.machines]
-        if len(chosen) == self.settings.machines and self._position(offers[chosen[0]]) == 0:
-            self._start(attempt, {connection: offers[connection] for connection in chosen})
+        firsts = [*self._current.offers.values(), *offers.values()]
+        first = next((offer for offer in firsts if self._position(offer) == 0), None)
+        for connection, offer in offers.items():
+            # A mistake on one machine must not end a job that has begun.
+            has_begun = self._current.machines or self._decided or offer.history.starts
+            if first and has_begun and (problem := self._compare(first, offer)):
+                message = f"the first machine and this one differ in {problem}"
+                self._refusals[connection] = Outcome(REFUSED, message)
+        return {key: offers[key] for key in sorted(offers, key=order) if key not in self._refusals}
 
-    def _start(self, attempt: _Attempt, offers: dict[str, Offer]) -> None:
+    def _start_if_complete(self, attempt: _Attempt, now_s: float) -> None:
+        offers = dict(list(self._find_offers().items())[: self._max_machines])
+        if len(offers) < self.settings.machines or self._position(next(iter(offers.values()))):
+            return
+        if len(offers) == self._max_machines or not self._expects_more(offers, now_s):
+            self._start(attempt, offers, now_s)
+
+    def _expects_more(self, offers: dict[str, Offer], now_s: float) -> bool:
+        """Returns whether further machines are probably about to offer themselves."""
+        if previous := self._decided:
+            present = {offer.agent for offer in offers.values()}
+            max_silence_s = self.settings.max_silence_s(previous.history, previous.timeout_s)
+            return any(
+                previous.offers[name].agent not in present
+                and machine.report.cause != "notice"
+                and now_s - machine.seen_s < min(max_silence_s, SILENT_TIMEOUT_S)
+                and machine.closed_s > max(previous.decided_s, now_s - REJOIN_S)
+                for name, machine in previous.machines.items()
+            )
+        # These machines have the checkpoint of this machine's previous command.
+        if any(not machine.report.offer for machine in self._machines.values()):
+            return True
+        starts = _longest_history(offers).history.starts
+        if starts and len(offers) >= starts[-1].machines:
+            return False
+        return now_s - self._arrived_s < LAST_CALL_S
+
+    def _start(self, attempt: _Attempt, offers: dict[str, Offer], now_s: float) -> None:
         """Gives the machines their ranks, in the order of `offers`, whose keys are connections."""
         names: dict[str, str] = {}
         for number, connection in enumerate(offers, start=1):
@@ -229,11 +233,16 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
                 name += f"#{number}"
             names[connection] = name
         attempt.machines = {name: self._machines[connection] for connection, name in names.items()}
-        ranks = {name: offers[connection].ranks for connection, name in names.items()}
+        attempt.offers = {name: offers[connection] for connection, name in names.items()}
+        attempt.started_s = now_s
+        oldest = _longest_history(offers)
+        attempt.history = oldest.history
+        ranks = {name: offer.ranks for name, offer in attempt.offers.items()}
+        contacts = {name: offer.contact for name, offer in attempt.offers.items() if offer.contact}
         first, *_ = offers
+        common = self.settings, self._run_id, oldest.history, oldest.idle_s, ranks, contacts
         for connection, name in names.items():
-            place = self.settings, self._run_id, attempt.number, ranks, name, offers[first].address
-            self._places[connection] = attempt, Assignment(*place)
+            self._places[connection] = attempt, Assignment(*common, name, offers[first].address)
             if problem := self._compare(offers[first], offers[connection]):
                 message = f"{names[first]} and {name} differ in {problem}"
                 self._decide(attempt, Outcome(REFUSED, message))
@@ -247,6 +256,8 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         """Describes how the commands of two machines differ, with the remedy, or returns ""."""
         if first.keeps_backend != other.keeps_backend:
             return "--keep-backend. Give it to all machines or to none"
+        if (first.contact is None) != (other.contact is None):
+            return "--sync. Give it to all machines or to none"
         parts = find_differences(first.command, other.command)
         if not parts or self.settings.allows_differences:
             return ""
@@ -254,6 +265,8 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             f"{', '.join(parts)}. Use the same values on all machines, or add --allow-differences "
             "on the first machine"
         )
+
+    # Ending an attempt
 
     def _on_change(
         self, machine: Machine[AttemptReport], report: AttemptReport, now_s: float
@@ -268,9 +281,23 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             self._decide(attempt, report.outcome)
 
     def _judge_machines(self, attempt: _Attempt, now_s: float) -> None:
+        positions = [machine.report.positions for machine in attempt.machines.values()]
+        saved = max(each.saved for each in positions)
+        if all(each.settled > saved for each in positions):
+            attempt.saved = saved
+
+        max_silence_s = self.settings.max_silence_s(attempt.history, attempt.timeout_s)
+        # Ranks notice a killed machine only once they are connected. Until then, a restart is free.
+        is_starting = self.settings.may_restart(attempt.history) and self._is_starting(
+            attempt, now_s
+        )
         for name, machine in attempt.machines.items():
-            if machine.report.state == "running" and now_s - machine.seen_s > attempt.timeout_s:
-                self._decide(attempt, silence(name, attempt.timeout_s))
+            if machine.report.state != "running":
+                continue
+            if now_s - machine.seen_s > max_silence_s:
+                self._decide(attempt, silence(name, max_silence_s))
+            elif (attempt.peer_error or is_starting) and machine.closed_s < math.inf:
+                self._decide(attempt, disappearance(name))
         if attempt.peer_error:
             reported_s, outcome = attempt.peer_error
             if now_s > reported_s + ROOT_CAUSE_S:
@@ -278,20 +305,52 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         elif all(machine.report.state == "finished" for machine in attempt.machines.values()):
             self._decide(attempt, Outcome())
 
+    def _is_starting(self, attempt: _Attempt, now_s: float) -> bool:
+        has_stepped = any(each.report.positions.latest for each in attempt.machines.values())
+        return not has_stepped and now_s - attempt.started_s < STARTUP_S
+
+    def _admit_if_due(self, attempt: _Attempt, now_s: float) -> None:
+        """Ends the attempt for a waiting machine, once that costs no work."""
+        if not self.settings.max_restarts:
+            return
+        members = {offer.agent for offer in attempt.offers.values()}
+        offers = {
+            key: each for key, each in self._find_offers().items() if each.agent not in members
+        }
+        self._waiting = set(offers)
+        reports = [machine.report for machine in attempt.machines.values()]
+        is_running = all(report.state == "running" for report in reports)
+        if not (offers and is_running and len(reports) < self._max_machines):
+            attempt.admits_after = None
+            return
+        if attempt.admits_after is None:
+            attempt.admits_after = attempt.saved
+        if attempt.saved > attempt.admits_after or self._is_starting(attempt, now_s):
+            hosts = ", ".join(self._machines[connection].report.host for connection in offers)
+            code = SHELL_SIGNAL_OFFSET + signal.SIGTERM
+            self._decide(attempt, Outcome(code, f"{hosts} has arrived", True, "arrival"))
+
     def _decide(self, attempt: _Attempt, outcome: Outcome) -> None:
-        if attempt.outcome is None:
-            restarts = outcome.restarts and attempt.number < self.settings.max_restarts
-            if restarts:  # this comes first, so that `outcome` never shows a restart
-                self._current = _Attempt(attempt.number + 1, attempt.timeout_s)
-            attempt.decided_s = self._now_s()
-            message = outcome.message[:MAX_TEXT_LENGTH]
-            attempt.outcome = Outcome(outcome.exit_code, message, restarts)
+        if attempt.outcome is not None:
+            return
+        message = outcome.message
+        restarts = outcome.restarts and self.settings.may_restart(attempt.history)
+        if outcome.cause == "arrival":
+            restarts = True
+        elif restarts and outcome.cause == "program" and _is_stuck(attempt, outcome):
+            restarts = False
+            message += f". That has happened {MAX_REPEATS} times with no checkpoint in between"
+        if restarts:  # this comes first, so that `outcome` never shows a restart
+            self._current = _Attempt(attempt.timeout_s)
+        self._decided = attempt
+        attempt.decided_s = self._now_s()
+        attempt.outcome = outcome._replace(message=message[:MAX_TEXT_LENGTH], restarts=restarts)
 
 
-def silence(name: str, timeout_s: float) -> Outcome:
-    """Returns the outcome of an attempt in which the machine `name` has become silent."""
-    message = (
-        f"{name} has not responded for {timeout_s:g} s, so it is cut off or frozen, or its command "
-        "was killed. Check that machine, or raise --timeout"
-    )
-    return Outcome(1, message, restarts=True)
+def _is_stuck(attempt: _Attempt, outcome: Outcome) -> bool:
+    return not attempt.saved and attempt.history.count_repeats(outcome.exit_code) + 1 >= MAX_REPEATS
+
+
+def _longest_history(offers: dict[str, Offer]) -> Offer:
+    """Returns the offer of the machine that has seen the most of the job."""
+    return max(offers.values(), key=lambda offer: offer.history.length)

@@ -2,29 +2,37 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import NamedTuple, NoReturn
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
-from lasgd.errors import ConfigurationError, PeerError, format_count
+from lasgd.errors import ConfigurationError, PeerError
 from lasgd.launcher.control.heartbeat import DELIVERY_TIMEOUT_S, Heartbeat, first_report
-from lasgd.launcher.ddp.attempts import Assignment, AttemptReport, AttemptStatus, Offer, Outcome
 from lasgd.launcher.ddp.command_digests import digest_parts
+from lasgd.launcher.ddp.history import History
+from lasgd.launcher.ddp.offers import Assignment, AttemptReport, AttemptStatus, Offer, Outcome
+from lasgd.launcher.ddp.one_start import OneStart
 from lasgd.launcher.ddp.program_hooks import NESTED_LAUNCHER
-from lasgd.launcher.ddp.worker_group import Host, WorkerGroup, find_lasting_error
+from lasgd.launcher.ddp.worker_group import Host, find_lasting_error, stopped
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.reachability import UnreachableError
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.gpus import visible_gpus
 from lasgd.launcher.processes.program_command import ProgramCommand
+from lasgd.launcher.sync.shared_folder import SharedFolder, check_folder
 from lasgd.network.messaging.interfaces import listening_address
 from lasgd.network.messaging.protocol import require
 from lasgd.network.messaging.sockets import format_address, parse_address
 from lasgd.system.output import report
 from lasgd.system.tcp import reserve_port
 from lasgd.system.timeouts import POLL_INTERVAL_S
+from lasgd.system.user_input import read_variable
+
+if TYPE_CHECKING:
+    from lasgd.launcher.ddp.job_record import JobRecord
 
 ANNOUNCE_AFTER_S = 2.0
 RETRY_INTERVAL_S = 1.0
@@ -37,6 +45,8 @@ class Job(NamedTuple):
     ranks: int | None
     wait_s: float
     keeps_backend: bool
+    sync: str | None = None
+    """The folder of --sync, as the user has written it."""
 
 
 class JobRunner:
@@ -61,28 +71,85 @@ class JobRunner:
         self._ticket = ticket
         self._name = ssh_name[:64]
         self._is_quiet = is_quiet
-        address = address or listening_address(parse_address(invitation.address)[0])
-        self._host = Host(invitation, address, job.keeps_backend, uses_ssh=bool(ssh_name))
+        self._address = address
         self._ranks = job.ranks or max(1, len(visible_gpus()))
         self._parts = digest_parts(job.command.words, job.command.is_module)
         self._said = ""
+        self._agent = os.urandom(8).hex()
+        self._history = History()
+        self._ended_s = time.perf_counter()  # of the previous start
+        self._folder: SharedFolder | None = None
+        self._record: JobRecord | None = None
 
     def wait_ended(self) -> Outcome:
         """Returns the outcome of the last attempt. Raises LasgdError if an attempt cannot begin."""
-        wait_s = self._job.wait_s
+        root = None if self._job.sync is None else check_folder(self._job.sync)
         if not self._ticket:
-            self._wait_reachable(time.perf_counter() + wait_s)
+            self._wait_reachable(time.perf_counter() + self._job.wait_s)
+        invitation = self._invitation
+        address = self._address or listening_address(parse_address(invitation.address)[0])
+        host = Host(invitation, address, self._job.keeps_backend, uses_ssh=bool(self._name))
+        outcome = Outcome(1, "the job has ended between two starts")
+        with ExitStack() as stack:
+            if root:
+                prefix = f"on {self._name}, " if self._name else ""
+                self._folder = SharedFolder(root, invitation, address, prefix)
+                stack.callback(self._folder.close)
+            try:
+                outcome = self._wait_attempts(host)
+            finally:
+                if self._record:
+                    self._record.close(self._history, outcome)
+        if self._history.length > 1 and outcome.cause != "notice":
+            self._say(self._history.describe_job())
+        return outcome
+
+    def _wait_attempts(self, host: Host) -> Outcome:
         while True:
             with ExitStack() as stack:
-                heartbeat = self._join(stack)
-                assignment = self._wait_assigned(heartbeat, wait_s)
-                outcome = heartbeat.status.outcome or self._wait_attempt(heartbeat, assignment)
+                heartbeat = self._join(host, stack)
+                assignment = self._wait_assigned(heartbeat)
+                if assignment is None:
+                    return heartbeat.status.outcome or Outcome()
+                outcome = self._wait_start(OneStart(heartbeat, assignment, host, self._folder))
             if not outcome.restarts:
                 return outcome
-            settings = assignment.settings
-            wait_s = settings.timeout_s or wait_s
+            if self._record:
+                self._record.add_restart(self._history)
             self._say(outcome.message)
-            self._say(f"restarting all ranks ({assignment.attempt + 1} of {settings.max_restarts})")
+            count = f" ({self._history.restarts} of {assignment.settings.max_restarts})"
+            self._say(f"restarting all ranks{'' if outcome.cause == 'newcomer' else count}")
+
+    def _wait_start(self, start: OneStart) -> Outcome:
+        """Runs one start, and returns its outcome for this machine."""
+        assignment = start.assignment
+        if assignment.history.starts:
+            self._ended_s = time.perf_counter() - assignment.idle_s
+        outcome = start.wait_prepared()
+        if outcome is None:
+            self._say(assignment.history.describe_next(assignment.ranks))
+            outcome = start.wait_outcome(self._job.command, self._open_record(assignment))
+            if outcome.exit_code == 0 and start.were_independent:
+                self._say("the ranks ran independently, because none has called init_process_group")
+        self._history = assignment.history.add(start.summarize(outcome, self._ended_s))
+        self._ended_s = start.ended_s
+        start.wait_copied(outcome)
+        if outcome.restarts and start.signum:
+            # The signal may have come after something else had already ended the start.
+            own = stopped(start.signum, assignment.name, is_notice_survived=True)
+            return own._replace(restarts=False)
+        return outcome._replace(restarts=False) if start.must_leave else outcome
+
+    def _open_record(self, assignment: Assignment) -> bool:
+        """Returns whether this launcher keeps the folder LASGD_RUN open for all starts."""
+        is_first = assignment.name == next(iter(assignment.ranks))
+        if not (is_first and assignment.settings.max_restarts and read_variable("LASGD_RUN")):
+            return False
+        from lasgd.launcher.ddp.job_record import JobRecord  # pydantic is slow to import
+
+        self._record = self._record or JobRecord(os.environ["LASGD_RUN"])
+        self._record.begin_start(assignment.history)
+        return self._record.is_open
 
     def _wait_reachable(self, deadline_s: float) -> None:
         """Waits for the first machine's command, which in a sweep may not have started yet."""
@@ -93,7 +160,8 @@ class JobRunner:
             except UnreachableError as error:
                 # No cause means that a port mapping has answered in the place of the command.
                 is_alive = isinstance(error.__cause__, ConnectionRefusedError | None)
-                if not is_alive or time.perf_counter() > deadline_s:
+                # The machines of an unattended job come up in any order.
+                if not (is_alive or self._job.sync) or time.perf_counter() > deadline_s:
                     raise
                 self._say(
                     f"waiting for the first machine's command at {self._invitation.address}. If "
@@ -105,67 +173,68 @@ class JobRunner:
                 was_rejected = True  # the previous run may have ended during the handshake
             time.sleep(RETRY_INTERVAL_S)
 
-    def _join(self, stack: ExitStack) -> Heartbeat[AttemptReport, AttemptStatus]:
-        address = format_address(self._host.address, stack.enter_context(reserve_port()))
-        offer = Offer(self._ticket, self._ranks, address, self._parts, self._job.keeps_backend)
+    def _join(self, host: Host, stack: ExitStack) -> Heartbeat[AttemptReport, AttemptStatus]:
+        offer = Offer(
+            self._ticket,
+            self._ranks,
+            format_address(host.address, stack.enter_context(reserve_port())),
+            self._parts,
+            self._job.keeps_backend,
+            self._agent,
+            self._folder.contact if self._folder else None,
+            self._history,
+            time.perf_counter() - self._ended_s,
+        )
         own = first_report(AttemptReport, host=self._name, offer=offer)
         heartbeat = stack.enter_context(closing(Heartbeat(self._invitation, own, AttemptStatus)))
         heartbeat.start()
         return heartbeat
 
     def _wait_assigned(
-        self, heartbeat: Heartbeat[AttemptReport, AttemptStatus], wait_s: float
-    ) -> Assignment:
+        self, heartbeat: Heartbeat[AttemptReport, AttemptStatus]
+    ) -> Assignment | None:
+        """Returns None if the registry has sent an outcome in the place of an assignment."""
+        wait_s = self._job.wait_s
         begin_s = time.perf_counter()
+        offer = heartbeat.report.offer
+        assert offer is not None
         # Even without time to wait, a first machine that is ready gets a chance to answer.
         heartbeat.wait_reported()
-        while not (assignment := heartbeat.status.assignment):
-            if error := find_lasting_error(heartbeat, self._host.uses_ssh):
+        while not (assignment := (status := heartbeat.status).assignment):
+            if status.outcome:
+                return None
+            if error := find_lasting_error(heartbeat, uses_ssh=bool(self._name)):
                 raise error
-            waited_s = time.perf_counter() - begin_s
-            if waited_s > wait_s:
+            now_s = time.perf_counter()
+            is_answered = now_s - heartbeat.heard_s < DELIVERY_TIMEOUT_S and heartbeat.is_reachable
+            if status.is_waiting and is_answered:
+                begin_s = now_s
+                self._say(
+                    "the job is running. If it has room, it admits this machine at a checkpoint"
+                )
+            elif now_s - begin_s > wait_s:
                 problem = "the other machines have not joined, or are in another run"
-                if time.perf_counter() - heartbeat.heard_s > DELIVERY_TIMEOUT_S:
+                if not is_answered:
                     problem = f"the first machine does not respond at {self._invitation.address}"
                 raise PeerError(f"after {wait_s:g} s, {problem}. Start all commands again")
-            if waited_s > ANNOUNCE_AFTER_S:
+            elif now_s - begin_s > ANNOUNCE_AFTER_S and is_answered:
                 self._say(f"waiting for up to {wait_s:g} s until all machines have joined")
+            elif now_s - begin_s > ANNOUNCE_AFTER_S:
+                self._say(
+                    f"waiting for up to {wait_s:g} s for the first machine's command at "
+                    f"{self._invitation.address}, with the same invitation or LASGD_SECRET"
+                )
+            heartbeat.update(offer=offer._replace(idle_s=now_s - self._ended_s))
             time.sleep(POLL_INTERVAL_S)
         is_valid = assignment.ranks.get(assignment.name) == self._ranks
         require(is_valid, "the first machine", "the ranks", "their count is wrong")
         heartbeat.update(offer=None)
         return assignment
 
-    def _wait_attempt(
-        self, heartbeat: Heartbeat[AttemptReport, AttemptStatus], assignment: Assignment
-    ) -> Outcome:
-        if assignment.attempt == 0:
-            self._say(describe_start(assignment.ranks))
-        with ExitStack() as stack:
-            workers = WorkerGroup(heartbeat, assignment, self._host, stack)
-            outcome = workers.wait_outcome(self._job.command)
-            if outcome.exit_code == 0 and workers.were_independent:
-                self._say("the ranks ran independently, because none has called init_process_group")
-        return outcome
-
     def _say(self, message: str) -> None:
         if message != self._said and not self._is_quiet:
             self._said = message
             report(message)
-
-
-def describe_start(ranks: dict[str, int]) -> str:
-    """Returns the line that names the machines, and reminds the user of the batch size."""
-    total = sum(ranks.values())
-    first, own = next(iter(ranks.items()))
-    if len(ranks) == 1:
-        return f"starting {format_count(total, 'rank')}. --machines or --hosts adds machines"
-    machines = ", ".join(f"{count} on {name}" for name, count in ranks.items())
-    return (
-        f"starting {total} ranks: {machines}. Most trainers take the batch size per rank, so "
-        f"divide it or the accumulation by {total / own:.3g} if it was tuned on the machine "
-        f"{first} alone"
-    )
 
 
 def check_command(command: ProgramCommand) -> None:

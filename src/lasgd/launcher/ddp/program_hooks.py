@@ -2,7 +2,8 @@
 
 Besides the replacements of `-m lasgd.ddp`, they replace `init_process_group`, `get_backend` and the
 functions in network/backend/functions.py. They also check at the first optimizer step that
-the program is distributed, and record an uncaught exception for the launcher.
+the program is distributed, and record an uncaught exception for the launcher. If the job may
+restart, they show it the steps and the calls of `torch.save`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from wrapt import register_post_import_hook
 
 from lasgd.ddp import patching
 from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.launcher.ddp.step_boundaries import StepBoundaries
+from lasgd.launcher.processes.progress_file import ProgressFile, progress_path
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
 from lasgd.network.backend.rank_environment import Launch
 from lasgd.system.launcher_protocol import announce_process
@@ -58,10 +61,16 @@ class _ProgramHooks:
         self._launch = launch
         self._torch = torch
         self._has_stepped = False
+        self._boundaries: StepBoundaries | None = None
         self._backend: str | None = None  # which the program has asked for
         if os.environ.get("TORCHELASTIC_RUN_ID", launch.run_id) != launch.run_id:
             _refuse(launch, NESTED_LAUNCHER)
         register_optimizer_step_pre_hook(self._before_step)
+        if progress_path(launch.folder, launch.rank).exists():
+            register_optimizer_step_pre_hook(
+                torch._disable_dynamo(functools.partial(self._count_step))
+            )
+            torch.save = self._wrap_save(torch.save)
         dist = torch.distributed
         if dist.is_available():
             self._original = dist.init_process_group
@@ -124,6 +133,24 @@ class _ProgramHooks:
             announce_process()
         elif RANK_PID not in os.environ:
             _refuse(self._launch, NOT_DISTRIBUTED)
+
+    def _count_step(self, optimizer: Any, *_: Any) -> None:
+        launch = self._launch
+        if RANK_PID in os.environ and not _is_rank():  # a process that the rank has started
+            return
+        if self._boundaries is None:
+            file = ProgressFile(progress_path(launch.folder, launch.rank))
+            self._boundaries = StepBoundaries(file, len(launch.hosts))
+        self._boundaries.before_step(optimizer)
+
+    def _wrap_save(self, original: Any) -> Any:
+        @functools.wraps(original)
+        def save(*args: Any, **kwargs: Any) -> Any:
+            if self._boundaries:
+                self._boundaries.add_save()
+            return original(*args, **kwargs)
+
+        return save
 
 
 def _replace(module: Any, name: str, replacement: Any) -> None:

@@ -82,6 +82,7 @@ def _run(request: Request) -> None:
     has_ipv4 = len(connection) > 2 and "." in connection[2]
     address = connection[2] if has_ipv4 and not configured_interface() else default_address()
     job = msgspec.convert(request.job, Job)
+    job = job._replace(sync=job.sync and localize(job.sync))
     runner = JobRunner(
         job,
         invitation,

@@ -25,8 +25,10 @@ import msgspec
 
 from lasgd.errors import ConfigurationError
 from lasgd.launcher.ddp import ssh_agent
-from lasgd.launcher.ddp.attempts import REFUSED, AttemptRegistry, Outcome
+from lasgd.launcher.ddp.attempts import AttemptRegistry
 from lasgd.launcher.ddp.job import Job
+from lasgd.launcher.ddp.offers import REFUSED, Outcome
+from lasgd.launcher.ddp.stopping import MAX_WAIT_S
 from lasgd.launcher.ddp.worker_group import STOP_RULES, stopped
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.child import describe_exit
@@ -38,7 +40,7 @@ from lasgd.network.messaging.protocol import encode
 from lasgd.system.host import host_name
 from lasgd.system.output import report
 from lasgd.system.terminal import read_input
-from lasgd.system.timeouts import POLL_INTERVAL_S
+from lasgd.system.timeouts import MAX_TIMEOUT_S, POLL_INTERVAL_S
 from lasgd.system.user_input import trim
 
 SSH_OPTIONS = ("-T", "-oBatchMode=yes", "-oConnectTimeout=15", "-oRemoteCommand=none")
@@ -106,9 +108,12 @@ def wait_ended(
             except SystemExit as request:
                 registry.stop(stopped(request.args[0] - SHELL_SIGNAL_OFFSET, host_name()))
         # Hosts that miss the outcome end their ranks when the tunnel closes, or after the timeout.
+        exit_s = MAX_WAIT_S + STOP_RULES.grace_s + GRACE_S
+        if job.sync and registry.outcome == Outcome():
+            exit_s = MAX_TIMEOUT_S  # the agents copy the last checkpoint, and notice a lost host
         for position in registry.wait_informed():
             with contextlib.suppress(subprocess.TimeoutExpired):
-                hosts[position].process.wait(STOP_RULES.grace_s + GRACE_S)
+                hosts[position].process.wait(exit_s)
     return registry.outcome
 
 

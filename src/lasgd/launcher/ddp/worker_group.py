@@ -7,6 +7,8 @@ import math
 import re
 import signal
 import time
+from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 
 import msgspec
@@ -16,23 +18,31 @@ from lasgd.ddp.patching import bootstrap_variables
 from lasgd.launcher.control.agent import Agent, thread_variables
 from lasgd.launcher.control.heartbeat import Heartbeat
 from lasgd.launcher.ddp import program_hooks
-from lasgd.launcher.ddp.attempts import (
+from lasgd.launcher.ddp.attempts import LINGER_S, ROOT_CAUSE_S
+from lasgd.launcher.ddp.offers import (
     DEFAULT_TIMEOUT_S,
-    LINGER_S,
     REFUSED,
-    ROOT_CAUSE_S,
     Assignment,
     AttemptReport,
     AttemptStatus,
     Outcome,
+    Positions,
+    disappearance,
     silence,
 )
+from lasgd.launcher.ddp.stopping import OrderlyStop
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.program_command import ProgramCommand
+from lasgd.launcher.processes.progress_file import (
+    MachineProgress,
+    Progress,
+    ProgressFile,
+    progress_path,
+)
 from lasgd.launcher.processes.rank_main import read_error
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, StopRules
-from lasgd.network.backend.rank_environment import LAUNCH_VARIABLE, Launch
+from lasgd.network.backend.rank_environment import LAUNCH_VARIABLE, EarlierStarts, Launch
 from lasgd.network.messaging import sockets
 from lasgd.network.messaging.interfaces import LOOPBACK
 from lasgd.system.signals import INTERRUPTED, STOP_SIGNALS, signal_name
@@ -41,6 +51,8 @@ from lasgd.system.timeouts import POLL_INTERVAL_S
 STOP_RULES = StopRules(as_sigterm=set(STOP_SIGNALS) - {signal.SIGINT}, grace_s=30.0)
 """The ranks get as long to save a checkpoint as under torchrun."""
 SUSPENSION_CHECK_S = 2.0
+ADMISSION_INTERVAL_S = 0.2
+"""While a further machine waits for a checkpoint, the positions are reported this often."""
 
 _OWN_STORE = (
     "the program connects to MASTER_ADDR without lasgd. Its command must use a Python that has "
@@ -67,8 +79,24 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         assignment: Assignment,
         host: Host,
         stack: contextlib.ExitStack,
+        read_saved: Callable[[], int] | None = None,
+        earlier: EarlierStarts | None = None,
     ):
-        super().__init__(heartbeat, host.invitation.secret, STOP_RULES, stack)
+        """With --sync, `read_saved` returns the position of the latest checkpoint in the folder."""
+        # A checkpoint can be relied on only if the signal has reached all ranks at the same step.
+        self._is_notice_survived = assignment.survives_notice
+        self._stops_in_order = bool(assignment.contacts)
+        deferred = [signal.SIGTERM] if self._is_notice_survived else []
+        rules = replace(STOP_RULES, deferred=STOP_SIGNALS if self._stops_in_order else deferred)
+        super().__init__(heartbeat, host.invitation.secret, rules, stack)
+        self.first_step_s: float | None = None
+        """When the local ranks have taken their first step."""
+        self.complete_at: int | None = None
+        """After `wait_outcome`, the position at which the ranks have left complete files, if any.
+        It is 0 if the program has finished."""
+        self._read_saved = read_saved
+        self._stop: OrderlyStop | None = None
+        self._reported_s = 0.0
         self._assignment = assignment
         self._uses_ssh = host.uses_ssh
         self._stack = stack
@@ -87,7 +115,12 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
             address=host.address,
             folder=str(self._folder),
             timeout_s=assignment.settings.timeout_s,
+            earlier=earlier,
         )
+        self._files: list[ProgressFile] = []
+        if assignment.settings.max_restarts or assignment.contacts:
+            ranks = range(self._launch.rank, self._launch.rank + assignment.ranks[assignment.name])
+            self._files = [ProgressFile.create(progress_path(self._folder, each)) for each in ranks]
         # With lasgd's store, MASTER_PORT leads here. A rank that connects to it would hang.
         self._unused_store = stack.enter_context(sockets.listen(LOOPBACK, 0))
         self._unused_store.setblocking(False)
@@ -104,15 +137,20 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
             error_file = self._folder / f"{rank}.error"
             self.supervisor.start(rank, RankCommand(argv, environment, error_file, None, streams))
         with self.supervisor:
-            self.supervisor.wait_ended()
+            exits = self.supervisor.wait_ended().ended.values()
             while not (outcome := self._poll()):
                 if self._heartbeat.report.state == "running":
                     self._heartbeat.wait_reported(state="finished")
                 time.sleep(POLL_INTERVAL_S)
-        # A request to stop may have come after a failure had already decided the attempt.
-        if outcome.restarts and (signum := self.supervisor.first_signal):
-            return stopped(signum, self._assignment.name)
+        if outcome.exit_code == 0:
+            self.complete_at = 0
+        elif self._stop:
+            self.complete_at = self._stop.find_position(exits)
         return outcome
+
+    def read_progress(self) -> MachineProgress:
+        """Returns what the local ranks have reached. Any thread may call it."""
+        return MachineProgress([file.read_progress() for file in self._files] or [Progress()])
 
     @property
     def were_independent(self) -> bool:
@@ -148,6 +186,8 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         variables = self._variables(rank) | bootstrap_variables(program_hooks.__name__)
         variables[LAUNCH_VARIABLE] = msgspec.json.encode(launch).decode()
         variables["LASGD_DDP_TIMEOUT_S"] = str(launch.timeout_s or "")
+        if self._assignment.settings.extra_machines:
+            variables["LASGD_MAY_RESIZE"] = "1"
         if rank > 0:  # without an input, the debugger would end the rank
             variables["PYTHONBREAKPOINT"] = "0"
         if count > 1:
@@ -162,13 +202,17 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         if status.is_peer_error:
             description = self._with_hosts(description)
         message = f"rank {status.rank} on {self._assignment.name} {description}"
-        self._report(Outcome(min(code, 255), message, restarts=True), status.is_peer_error)
+        cause = "machine" if status.is_peer_error else "program"
+        self._report(Outcome(min(code, 255), message, True, cause), status.is_peer_error)
         return True
 
     def _poll(self) -> Outcome | None:
         """Returns the outcome of the attempt once there is one, and then stops the ranks."""
+        if self._stop:
+            self._stop.poll()
         if self._outcome:
             return self._outcome
+        self._report_positions()
         timeout_s = self._read_timeout_s()
         if timeout_s != self._heartbeat.report.timeout_s:
             self._heartbeat.update(timeout_s=timeout_s)
@@ -176,20 +220,42 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         if suspended := self._find_suspended(timeout_s):
             self._report(suspended)
 
-        self._outcome = self._heartbeat.status.outcome or self._give_up(timeout_s)
+        self._outcome = find_outcome(self._heartbeat, self._assignment) or self._give_up(timeout_s)
         if self._outcome and not self.supervisor.is_ending:
-            signum = self._outcome.exit_code - SHELL_SIGNAL_OFFSET
-            if signum in STOP_SIGNALS:
-                self.supervisor.request_stop(signum)
-            else:
-                self.supervisor.abort()
+            self._stop_ranks(self._outcome)
         return self._outcome
+
+    def _stop_ranks(self, outcome: Outcome) -> None:
+        signum = outcome.exit_code - SHELL_SIGNAL_OFFSET
+        is_planned = outcome.cause in ("notice", "arrival")
+        if is_planned or (outcome.cause == "signal" and self._stops_in_order):
+            self._stop = OrderlyStop(signum, self._files, self._heartbeat, self.supervisor)
+        elif signum in STOP_SIGNALS:
+            self.supervisor.request_stop(signum)
+        else:
+            self.supervisor.abort()
+
+    def _report_positions(self) -> None:
+        progress = self.read_progress()
+        now_s = time.perf_counter()
+        is_first_step = progress.latest > 0 and self.first_step_s is None
+        if is_first_step:
+            self.first_step_s = now_s
+        saved = self._read_saved() if self._read_saved else progress.saved
+        positions = Positions(progress.latest, progress.settled, saved)
+        heartbeat = self._heartbeat
+        if positions != heartbeat.report.positions:
+            heartbeat.update(positions=positions)
+            is_due = heartbeat.status.admits and now_s - self._reported_s > ADMISSION_INTERVAL_S
+            if is_due or is_first_step:
+                heartbeat.wait_reported(heartbeat.report.reason)
+                self._reported_s = time.perf_counter()
 
     def _report_own_problem(self) -> None:
         """Reports a request to stop, or a mistake in the program."""
         name = self._assignment.name
         if signum := self.supervisor.first_signal:
-            self._report(stopped(signum, name))
+            self._report(stopped(signum, name, self._is_notice_survived))
         elif INTERRUPTED in self.supervisor.exit_codes.values():
             self._report(stopped(signal.SIGINT, name))
         elif refusal := self._find_refusal():
@@ -207,6 +273,7 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
             state="failed",
             exit_code=own.exit_code,
             restarts=own.restarts,
+            cause=own.cause,
             is_peer_error=is_peer_error,
         )
 
@@ -215,16 +282,18 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         heartbeat = self._heartbeat
         now_s = time.perf_counter()
         server = "the launcher" if self._uses_ssh else self._hosts[0]
-        if now_s > self._give_up_s:
+        max_silence_s = self._assignment.settings.max_silence_s(self._assignment.history, timeout_s)
+        if heartbeat.report.is_peer_error and isinstance(heartbeat.error, ConnectionError):
+            outcome = disappearance(server)
+        elif now_s > self._give_up_s:
             outcome = heartbeat.report.outcome
-        elif now_s - heartbeat.heard_s > timeout_s:
-            outcome = silence(server, timeout_s)
+        elif now_s - heartbeat.heard_s > max_silence_s:
+            outcome = silence(server, max_silence_s)
         elif error := find_lasting_error(heartbeat, self._uses_ssh):
             outcome = Outcome(1, f"the connection to {server} has failed: {error}")
         else:
             return None
-        may_restart = self._assignment.attempt < self._assignment.settings.max_restarts
-        return outcome._replace(restarts=outcome.restarts and may_restart)
+        return outcome._replace(restarts=outcome.restarts and self._assignment.may_restart)
 
     def _read_timeout_s(self) -> float:
         """Returns the time after which a machine or a rank that does not respond counts as lost."""
@@ -268,10 +337,24 @@ def find_lasting_error(heartbeat: Heartbeat, uses_ssh: bool) -> Exception | None
     return None
 
 
-def stopped(signum: int, name: str) -> Outcome:
-    """Returns the outcome of a run that a signal has ended on the machine `name`."""
+def find_outcome(
+    heartbeat: Heartbeat[AttemptReport, AttemptStatus], assignment: Assignment
+) -> Outcome | None:
+    """Returns the outcome that the registry has sent, if any."""
+    outcome = heartbeat.status.outcome
+    # A new command on the first machine does not know whether the old one had restarts left.
+    if outcome and not heartbeat.status.has_started:
+        return outcome._replace(restarts=outcome.restarts and assignment.may_restart)
+    return outcome
+
+
+def stopped(signum: int, name: str, is_notice_survived: bool = False) -> Outcome:
+    """Returns the outcome of an attempt that a signal has ended on the machine `name`."""
+    exit_code = SHELL_SIGNAL_OFFSET + signum
+    if is_notice_survived and signum == signal.SIGTERM:
+        return Outcome(exit_code, f"{name} has left after SIGTERM", True, "notice")
     cause = signal_name(signum).replace("SIGINT", "Ctrl-C")
-    return Outcome(SHELL_SIGNAL_OFFSET + signum, f"{cause} on {name} has stopped the run")
+    return Outcome(exit_code, f"{cause} on {name} has stopped the run", cause="signal")
 
 
 def _is_suspended(pid: int) -> bool:

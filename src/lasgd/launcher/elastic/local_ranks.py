@@ -110,7 +110,8 @@ class ElasticAgent(Agent[ElasticReport, ElasticStatus]):
             report = first_report(ElasticReport)
         address, secret, *_ = invitation
         rules = StopRules(as_sigterm=[signal.SIGTERM] if forwards_sigterm else [])
-        super().__init__(Heartbeat(invitation, report, ElasticStatus), secret, rules, stack)
+        heartbeat = stack.enter_context(closing(Heartbeat(invitation, report, ElasticStatus)))
+        super().__init__(heartbeat, secret, rules, stack)
         try:
             self._heartbeat.wait_status(report)
         except OSError:

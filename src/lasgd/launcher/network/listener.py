@@ -39,11 +39,9 @@ _ANNOUNCED_ADDRESS = re.compile(r"([\w.-]*|\[[\w:]+\])(?::(\d{1,5}))?")  # HOST 
 
 
 @dataclass(frozen=True, kw_only=True)
-class LighthouseOptions:
-    """The command-line options of the machine that hosts the lighthouse."""
+class ListenerOptions:
+    """The command-line options that say where the first machine listens."""
 
-    machines: int = 1
-    """Number of machines to wait for before training starts."""
     address: str | None = None
     """HOST[:PORT] at which other machines reach this one, through a port mapping or `ssh -R`."""
     bind: str | None = None
@@ -52,6 +50,14 @@ class LighthouseOptions:
     """TCP port to listen on. It is the only port that other machines must be able to reach."""
     invitation_file: Path | None = None
     """File that keeps the invitation. Default: a private file in the user's cache folder."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LighthouseOptions(ListenerOptions):
+    """The command-line options of the machine that hosts the lighthouse."""
+
+    machines: int = 1
+    """Number of machines to wait for before training starts."""
 
 
 class Listener:

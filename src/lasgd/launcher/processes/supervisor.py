@@ -49,6 +49,8 @@ class StopRules:
     """The signals that reach the ranks as SIGTERM. All others are treated like Ctrl-C."""
     grace_s: float = math.inf
     """How long the ranks may then take to save their state, before they are killed."""
+    deferred: Collection[int] = ()
+    """The signals that only set `first_signal`, until the owner calls `request_stop`."""
 
 
 LIKE_CTRL_C = StopRules()
@@ -130,6 +132,7 @@ class ProcessSupervisor:
         self._running: dict[int, ChildProcess] = {}
         self._result = SupervisorResult()
         self._tolerated: set[int] = set()
+        self._signaled: set[int] = set()
         self._interrupts = InterruptCounter()
         self._is_leaving = False  # whether SIGTERM has been forwarded
         self._is_aborted = False
@@ -242,11 +245,19 @@ class ProcessSupervisor:
         return True
 
     def _handle_signal(self, signum: int, frame: object) -> None:
+        is_repeated = self.first_signal is not None
         self.first_signal = self.first_signal or signum
-        self.request_stop(signum)
+        if signum not in self._rules.deferred:
+            self.request_stop(signum)
+        elif is_repeated and signum == signal.SIGINT:
+            self._kill_s = 0.0
 
-    def request_stop(self, signum: int) -> None:
-        """Asks the ranks to stop, as if this process had received the signal."""
+    def request_stop(self, signum: int, signaled: Collection[int] = ()) -> None:
+        """Asks the ranks to stop, as if this process had received the signal.
+
+        The `signaled` ranks have got it already.
+        """
+        self._signaled.update(signaled)
         self._kill_s = min(self._kill_s, time.perf_counter() + self._rules.grace_s)
         if signum not in self._rules.as_sigterm:
             self._interrupts(signum, None)  # `wait_ended` acts on the count
@@ -318,8 +329,9 @@ class ProcessSupervisor:
         self._reap()
 
     def _signal_all(self, signum: int) -> None:
-        for process in self._running.values():
-            process.send_signal(signum)
+        for rank, process in self._running.items():
+            if rank not in self._signaled:
+                process.send_signal(signum)
 
 
 def _has_pid_file(command: RankCommand) -> bool:

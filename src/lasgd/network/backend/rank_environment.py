@@ -9,6 +9,14 @@ import msgspec
 LAUNCH_VARIABLE = "LASGD_LAUNCH"
 
 
+class EarlierStarts(msgspec.Struct, frozen=True):
+    """What rank 0 needs to continue the records of a job that may restart."""
+
+    steps: int
+    elapsed_s: float
+    notes: list[str]
+
+
 class Launch(msgspec.Struct, frozen=True):
     """The settings that `lasgd run` passes to one rank."""
 
@@ -28,6 +36,8 @@ class Launch(msgspec.Struct, frozen=True):
     timeout_s: float | None
     """The time after which a machine that does not respond counts as lost, if the user has set it.
     Otherwise that is the timeout of the program's process group."""
+    earlier: EarlierStarts | None = None
+    """Given if the launcher has opened the folder LASGD_RUN, and will write the result."""
 
     @staticmethod
     def from_environment() -> Launch | None:

@@ -49,13 +49,18 @@ class ProgressWriter:
 
         Raises OSError or LasgdError.
         """
-        temporary = self._out / f".{STATE_FILE}.{os.getpid()}.tmp"
-        state = with_version({**line, **details, "host": host_id()})
-        temporary.write_text(json.dumps(as_json(state)), encoding="ascii")
-        files.replace(temporary, self._out / STATE_FILE)
+        write_state(self._out, {**line, **details})
         if line["elapsed_s"] >= self._next_line_s:
             self._next_line_s = line["elapsed_s"] * (1 + MIN_INTERVAL_FRACTION)
             append_line(self._out / PROGRESS_FILE, line)
+
+
+def write_state(out: Path, values: Mapping[str, Any]) -> None:
+    """Replaces status.json. Raises OSError."""
+    temporary = out / f".{STATE_FILE}.{os.getpid()}.tmp"
+    state = with_version({**values, "host": host_id()})
+    temporary.write_text(json.dumps(as_json(state)), encoding="ascii")
+    files.replace(temporary, out / STATE_FILE)
 
 
 def read_state(out: Path) -> dict[str, Any] | None:

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from lasgd.errors import ConfigurationError
-from lasgd.records.folder.lock import lock_folder
+from lasgd.records.folder.lock import check_unused, lock_folder
 from lasgd.records.folder.progress import read_state
 from lasgd.records.folder.run_info import (
     PROGRESS_FILE,
@@ -17,6 +17,22 @@ from lasgd.records.folder.run_info import (
     has_checkpoint,
 )
 from lasgd.system import files
+
+
+def open_for_job(folder: Path, continues: bool) -> None:
+    """Prepares `folder` for one start of a job that may restart. Raises ConfigurationError.
+
+    If the job `continues`, the records in the folder are those of its earlier starts.
+    """
+    if continues:
+        check_format(folder)
+        files.remove(folder / "run.json")  # of a command that has left the job
+    else:
+        set_aside_earlier_run(folder)
+    if folder.exists() and not (folder / PROGRESS_FILE).exists():
+        check_unused(folder)
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / PROGRESS_FILE).touch()
 
 
 def set_aside_earlier_run(folder: Path) -> None:

@@ -1,0 +1,285 @@
+"""The background thread that takes snapshots and copies versions while the ranks are running."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from lasgd.errors import LasgdError
+from lasgd.launcher.processes.progress_file import MachineProgress
+from lasgd.launcher.sync.fetching import Goal, Transfer
+from lasgd.launcher.sync.inventory import Inventory, Moment, Version
+from lasgd.launcher.sync.listings import Listing, check_entries, objects_of, pack, unpack
+from lasgd.launcher.sync.snapshots import FolderWatcher
+from lasgd.launcher.sync.version_choice import Plan, Report, VersionChooser
+from lasgd.network.messaging.message_stream import Priority
+from lasgd.network.messaging.messenger import Messenger
+
+TICK_S = 0.025
+SCAN_INTERVAL_S = 0.1
+SCAN_SHARE = 0.05
+"""The scans of a large folder take at most this share of one core."""
+MAX_UNCOPIED_S = 300.0
+MIN_RESERVE_BYTES = 2**20
+END_POSITION = 2**48
+"""This plus the position at which the ranks have stopped is the position of the last snapshot."""
+
+
+class Team(NamedTuple):
+    """The machines of one start."""
+
+    messenger: Messenger
+    channel: str
+    names: Sequence[str]
+    """The name of each machine's messenger, in rank order."""
+    hosts: Sequence[str]
+    """The names that users know."""
+
+    @property
+    def own_index(self) -> int:
+        """The position of this machine."""
+        return self.names.index(self.messenger.contact.name)
+
+    def send(self, index: int, key: str, value: object) -> None:
+        """Sends a message that overtakes the files."""
+        self.messenger.send(self.names[index], self.channel, key, pack(value), Priority.CONTROL)
+
+    def receive(self, index: int, key: str, timeout_s: float = 0.0) -> bytes | None:
+        """Returns the next message of a machine, if there is one."""
+        message = self.messenger.wait_receive(self.channel, key, timeout_s, self.names[index])
+        return None if message is None else bytes(message)
+
+    def find_lost(self, timeout_s: float) -> str:
+        """Returns the name of a machine whose command has ended or that is silent, or ""."""
+        for name, host in zip(self.names, self.hosts, strict=True):
+            link = self.messenger.link(name)
+            if name != self.messenger.contact.name and (
+                link.has_exited or link.silent_s > timeout_s
+            ):
+                return host
+        return ""
+
+
+class Base(NamedTuple):
+    """What all machines have when a start begins."""
+
+    moment: Moment
+    listing: Listing
+
+
+class _Stopped(Exception):
+    """Ends a long copy."""
+
+
+class Replication:
+    """Runs from its creation until `stop`, and owns the inventory for that time.
+
+    A problem is a warning, because it must not cost the training.
+    """
+
+    def __init__(
+        self,
+        inventory: Inventory,
+        transfer: Transfer,
+        team: Team,
+        base: Base,
+        read_progress: Callable[[], MachineProgress],
+    ):
+        self.plan = Plan()
+        self.held: tuple[Version, Listing] | None = None
+        """The latest version of which this machine has all files."""
+        if inventory.versions:
+            self.held = inventory.versions[0], base.listing
+        self.watcher = FolderWatcher(inventory, base.moment, read_progress)
+        self._inventory = inventory
+        self._transfer = transfer
+        self._team = team
+        self._report = Report()
+        self._sent = Report()
+        self._chooser: VersionChooser | None = None
+        if team.own_index == 0:
+            self._chooser = VersionChooser(
+                len(team.names),
+                base.listing,
+                lambda at, listing: inventory.add_version(
+                    base.moment._replace(position=at), listing
+                ),
+            )
+        self._plans = [Plan()] * len(team.names)  # as the first machine has sent them
+        self._listings: dict[Version, Listing] = dict([self.held]) if self.held else {}
+        self._goal: Goal | None = None
+        self._pursued: object = None  # what `_goal` was made for
+        self._refused: Version | None = None  # the target that this machine could not store
+        self._collected: object = None  # what the store was last reduced to
+        self._scan_s = 0.0
+        self._ending: tuple[int | None, bool] | None = None
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="lasgd-replication", daemon=True)
+        self._thread.start()
+
+    @property
+    def result(self) -> tuple[Version, Listing] | None:
+        """The version with the files that all ranks have left at their exit, if it is here."""
+        if self.held and self.held[0].moment.position >= END_POSITION:
+            return self.held
+        return None
+
+    def end(self, position: int | None, is_leaving: bool) -> None:
+        """Says that the ranks have exited. With a `position`, their files are complete."""
+        self._ending = position, is_leaving
+
+    def stop(self) -> None:
+        """Ends the thread, and gives the inventory back."""
+        self._stopped.set()
+        self._thread.join()
+        self._transfer.pursue(None)
+        self._team.messenger.close_channel(self._team.channel)
+
+    def _run(self) -> None:
+        jobs = self._watch, self._send_report, self._lead, self._fetch, self._collect
+        while not self._stopped.wait(TICK_S):
+            for job in jobs:
+                try:
+                    job()
+                except _Stopped:
+                    return
+                except (OSError, LasgdError) as error:
+                    self._warn(error)
+
+    def _warn(self, error: Exception) -> None:
+        cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
+        reason = getattr(cause, "strerror", None) or str(cause).removeprefix("--sync: ")
+        self._inventory.warn(
+            f"--sync cannot keep the newest checkpoint in {self._inventory.root}: {reason}. "
+            "Training continues, and this machine keeps what it has copied before"
+        )
+
+    def _check_stopped(self) -> None:
+        if self._stopped.is_set():
+            raise _Stopped
+
+    def _watch(self) -> None:
+        if self._report.has_ended:
+            return
+        if self._ending:
+            position, is_leaving = self._ending
+            self._report = replace(self._report, has_ended=True, is_leaving=is_leaving)
+            if position is not None:
+                self.watcher.take_last(END_POSITION + position, self._check_stopped)
+        elif time.perf_counter() > self._scan_s:
+            self._scan_s = time.perf_counter() + 1.0  # if it fails
+            self.watcher.poll(self._check_stopped)
+            self._scan_s = time.perf_counter() + max(
+                SCAN_INTERVAL_S, self.watcher.scan_s / SCAN_SHARE
+            )
+            if self.watcher.uncopied_s > MAX_UNCOPIED_S:
+                self._inventory.warn(
+                    f"--sync finds no complete checkpoint, because files in {self._inventory.root} "
+                    "change in nearly every step. Save less often, or write other files elsewhere"
+                )
+
+    def _send_report(self) -> None:
+        report = self._report = replace(self._report, span=self.watcher.span)
+        if report == self._sent:
+            return
+        is_new = report.span.first != self._sent.span.first
+        self._sent = report
+        if is_new:
+            report = replace(report, snapshot=self.watcher.snapshots[report.span.first])
+        self._team.send(0, "report", report)
+
+    def _lead(self) -> None:
+        if self._chooser is None:
+            return
+        team = self._team
+        for index, host in enumerate(team.hosts):
+            while payload := team.receive(index, "report"):
+                report: Report = unpack(payload, host, schema=Report)
+                if report.snapshot:
+                    written = report.snapshot.written
+                    check_entries({path: entry for path, (entry, _) in written.items()}, host)
+                self._chooser.add(index, report)
+        try:
+            self._chooser.find_newest()
+        finally:  # a full disk must not keep the machines from ending
+            for index, plan in enumerate(self._chooser.choose()):
+                if plan != self._plans[index]:
+                    self._plans[index] = plan
+                    team.send(index, "plan", plan)
+        if self._chooser.newest:
+            self._listings.setdefault(self._chooser.newest, self._chooser.newest_listing)
+
+    def _fetch(self) -> None:
+        while payload := self._team.receive(0, "plan"):
+            self.plan = unpack(payload, self._team.hosts[0], schema=Plan)
+        target = self.plan.target
+        if target is None or target == self._refused or self._report.is_leaving:
+            self._transfer.pursue(None)
+            return
+        names = self._team.names
+        try:
+            if self._is_reached(target, [names[each % len(names)] for each in self.plan.sources]):
+                self._report = replace(self._report, held=target.digest, is_full=False)
+                # The files of the other machines are often small, and complete a newer version.
+                if self._chooser and self._chooser.newest:
+                    self._is_reached(self._chooser.newest, names[1:])
+        except (OSError, LasgdError):
+            self._refused = target
+            self._report = replace(self._report, is_full=True)
+            raise
+
+    def _is_reached(self, version: Version, sources: Sequence[str]) -> bool:
+        """Fetches the listing of a version and then its files, and returns whether all are here."""
+        if self.held and self.held[0].moment >= version.moment:
+            return True
+        listing = self._listings.get(version)
+        purpose = version, listing is None, sources, self.plan.is_sealed
+        if self._goal is None or purpose != self._pursued:
+            missing = {version.digest: version.size} if listing is None else objects_of(listing)
+            # Both the program's next save and its snapshot must still fit.
+            reserve_bytes = MIN_RESERVE_BYTES + 2 * self.watcher.checkpoint_bytes
+            self._goal = Goal(missing, sources, not self.plan.is_sealed, reserve_bytes)
+            self._pursued = purpose
+            self._transfer.pursue(self._goal)
+        if not self._goal.ended.is_set():
+            return False
+        goal, self._goal = self._goal, None
+        if goal.error:
+            raise goal.error
+        if listing is None:
+            self._listings[version] = self._inventory.read_listing(version)
+            return False
+        self.held = version, listing
+        return True
+
+    def _collect(self) -> None:
+        """Stores the inventory, and deletes the objects that no machine can need any more."""
+        plan = self.plan
+        snapshots = self.watcher.snapshots
+        for key in [key for key in snapshots if key <= plan.judged and key not in plan.needed]:
+            del snapshots[key]
+        needed = {self.held and self.held[0], plan.target, self._chooser and self._chooser.newest}
+        if not plan.is_sealed:  # then the last version may never be completed
+            self._listings = {key: each for key, each in self._listings.items() if key in needed}
+        state = list(self._listings), list(snapshots), self._refused
+        if state == self._collected:
+            return
+        self._collected = state
+
+        digests = {each.digest for each in (*self._listings, plan.target) if each}
+        for version, listing in self._listings.items():
+            if version != self._refused:
+                digests.update(objects_of(listing))
+        for snapshot in snapshots.values():
+            digests.update(entry.content for entry, _ in snapshot.written.values())
+        # The files that are unchanged belong to the next version too.
+        digests.update(known.entry.content for known in self._inventory.known.values())
+        self._inventory.versions = list(self._listings)
+        try:
+            self._inventory.save()
+        finally:
+            self._inventory.store.remove_except(digests)
