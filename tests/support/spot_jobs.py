@@ -65,7 +65,7 @@ class Job:
         (self.folder / f"host{host}").mkdir(exist_ok=True)
         return self.folder / f"host{host}"
 
-    def start(self, *hosts: int, extra: Sequence[str] = ()) -> None:
+    def start(self, *hosts: int) -> None:
         for host in hosts:
             own = [f"--join={self._address}:{self._port}"]
             if host == 0:
@@ -73,12 +73,15 @@ class Job:
             prefix = self._network.command_prefix(host) if self._network else []
             # A test that runs in the background would pass on that it ignores Ctrl-C.
             python = ["env", "--default-signal=INT", sys.executable]
-            words = [*prefix, *python, "-m", "lasgd", "run", *own, *self._common, *extra]
-            self._logs.append((host, self.folder / f"log{len(self._logs)}-host{host}"))
-            with open(self._logs[-1][1], "wb") as log:
-                streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-                place = {"cwd": self.disk(host), "env": self.environment}
-                self.processes[host] = subprocess.Popen(words, **place, **streams)
+            words = [*prefix, *python, "-m", "lasgd", "run", *own, *self._common]
+            self.start_command(host, words, self.disk(host))
+
+    def start_command(self, host: int, words: Sequence[str], folder: Path) -> None:
+        self._logs.append((host, self.folder / f"log{len(self._logs)}-host{host}"))
+        with open(self._logs[-1][1], "wb") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            place = {"cwd": folder, "env": self.environment}
+            self.processes[host] = subprocess.Popen(words, **place, **streams)
 
     def output(self, host: int | None = 0) -> str:
         """Returns what all commands of a host have printed, or with None those of all hosts."""
