@@ -50,12 +50,15 @@ LARGE_BYTES = 10**9  # of each of two files
 
 
 @contextmanager
-def hosted(hosts: int, link: Link, options: str, command: list[str], **more) -> Iterator[Job]:
-    with tempfile.TemporaryDirectory() as folder, ShapedNetwork([link] * hosts) as network:
-        with Job(Path(folder), options, command, network, **more) as job:
-            job.environment |= OFFLINE
-            job.timeout_s = 900.0
-            yield job
+def hosted(hosts: int, link: Link, options: str, command: list[str]) -> Iterator[Job]:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ShapedNetwork([link] * hosts) as network,
+        Job(Path(folder), options, command, network) as job,
+    ):
+        job.environment |= OFFLINE
+        job.timeout_s = 900.0
+        yield job
 
 
 def train(trainer: str, seed: int, steps: int, has_faults: bool) -> dict:
@@ -244,7 +247,9 @@ def main() -> int:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=TRAINERS)
     parser.add_argument("--schedules", type=int, default=50)
+    parser.add_argument("--light", action="store_true", help="schedules without PyTorch")
     arguments = parser.parse_args()
+    is_light = arguments.light or arguments.quick
     seed = arguments.seed
     bind = functools.partial
     faults = {"a killed rank": False, "a lost machine": True}
@@ -258,7 +263,7 @@ def main() -> int:
             for fault, loses_machine in faults.items()
         },
         "schedules": {
-            f"schedule {each}": bind(measure_schedule, each, arguments.quick)
+            f"schedule {each}{', light' * is_light}": bind(measure_schedule, each, is_light)
             for each in range(1 if arguments.quick else arguments.schedules)
         },
         "speed": {"speed": measure_speed},

@@ -49,15 +49,16 @@ TOLERANCE = 1.02
 class Experiment:
     """The runs of one trainer. It begins by tuning the learning rate of DDP."""
 
-    def __init__(self, name: str, work: Path, stored: StoredRuns):
+    def __init__(self, name: str, work: Path, stored: StoredRuns, lr: float, delays: list[int]):
+        self.delays = delays
         self.name = name
         self.trainer = TRAINERS[name](work)
         self.stored = stored
         if not self.trainer.assets.exists():
             self.trainer.assets.mkdir(parents=True)
             self.trainer.prepare()
-        tried = [self.run("tuning", "ddp", lr=lr) for lr in self.trainer.rates]
-        self.lr = min(tried, key=itemgetter("loss"))["lr"]
+        tried = (self.run("tuning", "ddp", lr=each) for each in self.trainer.rates)
+        self.lr = lr or min(tried, key=itemgetter("loss"))["lr"]
 
     def run(self, part, method, delay=0, seed=0, lr=None) -> dict:
         lr = lr or self.lr
@@ -72,7 +73,7 @@ class Experiment:
 
         def measure():
             command = self.trainer.command(lr, seed, hosts, is_half=part == "half")
-            variables = self.trainer.variables
+            variables = self.trainer.variables | {"TORCH_SEED": str(seed)}
             with tempfile.TemporaryDirectory() as folder:
                 outcome = run_on_hosts(method, command, Path(folder), link, (hosts, 1), variables)
                 return settings | outcome.timing() | {"loss": self.trainer.loss(Path(folder, "0"))}
@@ -83,7 +84,7 @@ class Experiment:
 
     def links(self, seeds):
         for seed in seeds:
-            for delay in MIN_EFFICIENCY:
+            for delay in self.delays:
                 self.run("links", "lasgd", delay, seed)
             self.run("half", "ddp", seed=seed)
 
@@ -155,11 +156,15 @@ def main() -> int:
     parser.add_argument("--trainers", nargs="+", choices=TRAINERS, default=list(TRAINERS))
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts)
     parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS)
+    parser.add_argument("--delays", nargs="+", type=int, default=list(MIN_EFFICIENCY))
+    parser.add_argument("--lr", type=float, default=0.0, help="in place of the tuned rate")
     arguments = parser.parse_args()
     card = run_card({"commits": COMMITS}, arguments.seeds)
     stored = StoredRuns(NAME, arguments, card, bars)
     for name in arguments.trainers:
-        experiment = Experiment(name, arguments.work.resolve(), stored)
+        experiment = Experiment(
+            name, arguments.work.resolve(), stored, arguments.lr, arguments.delays
+        )
         for part in arguments.parts:
             getattr(experiment, part)(arguments.seeds)
     return stored.finish()

@@ -6,6 +6,7 @@
 METHOD is ddp, lasgd, fp16, powersgd:RANK or post-local:PERIOD. With unpatched, or run (for
 `lasgd run`), it changes nothing. The time runs from the first forward pass that records gradients
 to the last optimizer step. PADDING_S adds a sleep to every step, and MAX_STEPS ends the program.
+TORCH_SEED seeds a program that does not seed itself, differently on each rank.
 """
 
 import atexit
@@ -30,6 +31,8 @@ EXACT_STEPS = 2
 
 method, _, setting = sys.argv.pop(1).partition(":")
 padding_s = float(os.environ.get("PADDING_S", 0))
+if "TORCH_SEED" in os.environ:
+    torch.manual_seed(1000 * int(os.environ["TORCH_SEED"]) + int(os.environ.get("RANK", 0)))
 times_s = []
 wrappers = []  # Gloo may deadlock if its group is freed right after a collective
 construct = DistributedDataParallel.__init__
