@@ -101,6 +101,17 @@ def test_ctrl_c_ends_all_machines_and_the_next_command_continues_with_the_edits_
     assert int(job.wait_next(r"LOADED (\d+)")) == int(older.name[-6:])
 
 
+@pytest.mark.parametrize("host", [0, 1])
+def test_ctrl_c_ends_all_machines_that_wait_for_a_replacement(create, host):
+    job = create("--machines=3 --max-restarts=5")
+    job.start(0, 1, 2)
+    job.wait_next("STEP")
+    job.lose(2)
+    job.wait_next("waiting for up to", host)
+    job.processes[host].send_signal(signal.SIGINT)
+    assert [job.wait_exit(0), job.wait_exit(1)] == [130, 130]
+
+
 def test_a_failure_that_repeats_without_a_checkpoint_ends_the_job_with_its_cause(create):
     job = create("--machines=2 --max-restarts=20", "--light --fails-at=50")
     job.start(0, 1)

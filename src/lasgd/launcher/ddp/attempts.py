@@ -114,8 +114,9 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             machines = attempt.machines.values()
             informed = [position for position, each in enumerate(machines) if is_informed(each)]
             waited_s = time.perf_counter() - begin_s
-            are_spares_informed = waited_s > 2 * REPLY_AFTER_S or not self._waiting
-            if (len(informed) == len(machines) and are_spares_informed) or waited_s > linger_s:
+            # The machines without a place learn it from the reply to their open request.
+            is_reply_due = waited_s < REPLY_AFTER_S and (self._waiting or not machines)
+            if (len(informed) == len(machines) and not is_reply_due) or waited_s > linger_s:
                 return informed
             time.sleep(POLL_INTERVAL_S)
 
@@ -272,6 +273,8 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         self, machine: Machine[AttemptReport], report: AttemptReport, now_s: float
     ) -> None:
         if report.connection not in self._places:
+            if report.cause == "signal" and report.offer and report.offer.history.starts:
+                self.stop(report.outcome)
             return
         attempt, _ = self._places[report.connection]
         attempt.timeout_s = self.settings.timeout_s or report.timeout_s or attempt.timeout_s

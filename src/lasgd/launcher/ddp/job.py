@@ -16,7 +16,7 @@ from lasgd.launcher.ddp.history import History
 from lasgd.launcher.ddp.offers import Assignment, AttemptReport, AttemptStatus, Offer, Outcome
 from lasgd.launcher.ddp.one_start import OneStart
 from lasgd.launcher.ddp.program_hooks import NESTED_LAUNCHER
-from lasgd.launcher.ddp.worker_group import Host, find_lasting_error, stopped
+from lasgd.launcher.ddp.worker_group import Host, find_lasting_error, report_outcome, stopped
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.network.reachability import UnreachableError
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
@@ -108,7 +108,14 @@ class JobRunner:
         while True:
             with ExitStack() as stack:
                 heartbeat = self._join(host, stack)
-                assignment = self._wait_assigned(heartbeat)
+                try:
+                    assignment = self._wait_assigned(heartbeat)
+                except SystemExit as request:
+                    signum = request.args[0] - SHELL_SIGNAL_OFFSET
+                    if signum == signal.SIGTERM or not self._history.starts:
+                        raise
+                    # Ctrl-C on a machine of the job ends the job, also between two starts.
+                    return report_outcome(heartbeat, stopped(signum, heartbeat.report.host))
                 if assignment is None:
                     return heartbeat.status.outcome or Outcome()
                 outcome = self._wait_start(OneStart(heartbeat, assignment, host, self._folder))

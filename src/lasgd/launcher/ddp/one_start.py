@@ -17,7 +17,7 @@ from lasgd.launcher.ddp.offers import (
     AttemptStatus,
     Outcome,
 )
-from lasgd.launcher.ddp.worker_group import Host, WorkerGroup, find_outcome, stopped
+from lasgd.launcher.ddp.worker_group import Host, WorkerGroup, find_outcome, report_outcome, stopped
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.progress_file import MachineProgress, Progress
@@ -85,13 +85,7 @@ class OneStart:
             own = Outcome(code, f"on {name}, {problem}", restarts, "machine")
         finally:
             self.ended_s = time.perf_counter()
-        self._heartbeat.wait_reported(
-            own.message,
-            state="failed",
-            exit_code=own.exit_code,
-            restarts=own.restarts,
-            cause=own.cause,
-        )
+        report_outcome(self._heartbeat, own)
         decided = None if self.must_leave else find_outcome(self._heartbeat, assignment)
         return decided or own._replace(restarts=own.restarts and assignment.may_restart)
 

@@ -268,14 +268,7 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         if self._outcome or (earlier.state == "failed" and not is_cause):
             return
         self._give_up_s = time.perf_counter() + LINGER_S + ROOT_CAUSE_S * is_peer_error
-        self._heartbeat.wait_reported(
-            own.message,
-            state="failed",
-            exit_code=own.exit_code,
-            restarts=own.restarts,
-            cause=own.cause,
-            is_peer_error=is_peer_error,
-        )
+        report_outcome(self._heartbeat, own, is_peer_error)
 
     def _give_up(self, timeout_s: float) -> Outcome | None:
         """Returns an outcome if the registry will probably not send one."""
@@ -335,6 +328,21 @@ def find_lasting_error(heartbeat: Heartbeat, uses_ssh: bool) -> Exception | None
     if is_closed or not isinstance(error, OSError):
         return error
     return None
+
+
+def report_outcome(
+    heartbeat: Heartbeat[AttemptReport, AttemptStatus], own: Outcome, is_peer_error: bool = False
+) -> Outcome:
+    """Tells the registry that this machine has failed or was asked to stop, and returns `own`."""
+    heartbeat.wait_reported(
+        own.message,
+        state="failed",
+        exit_code=own.exit_code,
+        restarts=own.restarts,
+        cause=own.cause,
+        is_peer_error=is_peer_error,
+    )
+    return own
 
 
 def find_outcome(

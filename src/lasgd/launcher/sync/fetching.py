@@ -177,6 +177,8 @@ class Transfer:
             if message := self._messenger.wait_receive(CHANNEL, "reply", POLL_INTERVAL_S, source):
                 self._asked.discard(source)
                 return unpack(bytes(message), "a machine", schema=_Reply)
+        if self._goal is goal:  # the reply may be lost with the connection
+            self._asked.discard(source)
         return []
 
     def _store_piece(self, goal: Goal, digest: str, offset: int, content: bytes) -> bool:

@@ -24,6 +24,7 @@ SCAN_INTERVAL_S = 0.1
 SCAN_SHARE = 0.05
 """The scans of a large folder take at most this share of one core."""
 MAX_UNCOPIED_S = 300.0
+RECONNECT_S = 8.0
 MIN_RESERVE_BYTES = 2**20
 END_POSITION = 2**48
 """This plus the position at which the ranks have stopped is the position of the last snapshot."""
@@ -38,6 +39,7 @@ class Team(NamedTuple):
     """The name of each machine's messenger, in rank order."""
     hosts: Sequence[str]
     """The names that users know."""
+    formed_s: float
 
     @property
     def own_index(self) -> int:
@@ -55,11 +57,13 @@ class Team(NamedTuple):
 
     def find_lost(self, timeout_s: float) -> str:
         """Returns the name of a machine whose command has ended or that is silent, or ""."""
+        # The links may have been down since long before, together with the first machine's relay.
+        age_s = time.perf_counter() - self.formed_s
         for name, host in zip(self.names, self.hosts, strict=True):
             link = self.messenger.link(name)
-            if name != self.messenger.contact.name and (
-                link.has_exited or link.silent_s > timeout_s
-            ):
+            has_exited = link.has_exited and age_s > RECONNECT_S
+            is_lost = has_exited or min(link.silent_s, age_s) > timeout_s
+            if is_lost and name != self.messenger.contact.name:
                 return host
         return ""
 

@@ -111,7 +111,7 @@ class SharedFolder:
         """
         self._stop_replication()
         names = [contact.name for contact in machines.values()]
-        team = Team(self._messenger, channel, names, list(machines))
+        team = Team(self._messenger, channel, names, list(machines), time.perf_counter())
         for contact in machines.values():
             self._messenger.add(contact)
         self._check_private(machines)
