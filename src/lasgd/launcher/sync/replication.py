@@ -20,9 +20,6 @@ from lasgd.network.messaging.message_stream import Priority
 from lasgd.network.messaging.messenger import Messenger
 
 TICK_S = 0.025
-SCAN_INTERVAL_S = 0.1
-SCAN_SHARE = 0.05
-"""The scans of a large folder take at most this share of one core."""
 MAX_UNCOPIED_S = 300.0
 RECONNECT_S = 8.0
 MIN_RESERVE_BYTES = 2**20
@@ -177,9 +174,7 @@ class Replication:
         elif time.perf_counter() > self._scan_s:
             self._scan_s = time.perf_counter() + 1.0  # if it fails
             self.watcher.poll(self._check_stopped)
-            self._scan_s = time.perf_counter() + max(
-                SCAN_INTERVAL_S, self.watcher.scan_s / SCAN_SHARE
-            )
+            self._scan_s = time.perf_counter() + self.watcher.next_poll_s
             if self.watcher.uncopied_s > MAX_UNCOPIED_S:
                 self._inventory.warn(
                     f"--sync finds no complete checkpoint, because files in {self._inventory.root} "

@@ -21,6 +21,9 @@ from lasgd.launcher.sync.inventory import FileChangedError, Inventory, Moment
 from lasgd.launcher.sync.listings import Changes, Stat
 from lasgd.network.messaging.protocol import Count
 
+SCAN_INTERVAL_S = 0.1
+SCAN_SHARE = 0.1
+"""The share of one core for the scans of a large folder, and as much again to confirm changes."""
 QUIET_S = 30.0
 """Background work that has not changed a file for this long is not saving."""
 LOG_INTERVAL_S = 60.0
@@ -67,8 +70,8 @@ class FolderWatcher:
         """The position of the latest change that was as large as a checkpoint."""
         self.checkpoint_bytes = 0
         """The size of the largest change so far."""
-        self.scan_s = 0.0
-        """The duration of the latest scan."""
+        self.next_poll_s = 0.0
+        """How long to wait after the latest poll."""
         self._inventory = inventory
         self._start = start
         self._read_progress = read_progress
@@ -96,7 +99,7 @@ class FolderWatcher:
         before = self._read_progress()
         begin_s = self._now_s()
         seen = self._inventory.scan()
-        self.scan_s = self._now_s() - begin_s
+        scan_s = self._now_s() - begin_s
         after = self._read_progress()
         if not (self._pending or self._has_longer_logs):
             self._copied_s = self._now_s()
@@ -113,6 +116,10 @@ class FolderWatcher:
             self._take(Span(self.span.last + 1, settled), after.checkpoint_bytes, on_block)
         elif not self._pending:
             self.span = Span(self.span.first, max(self.span.last, settled))
+
+        # A change needs a second scan. After a long wait, that would find the next checkpoint.
+        confirms_soon = self._pending and self.next_poll_s > SCAN_INTERVAL_S
+        self.next_poll_s = max(SCAN_INTERVAL_S, 0.0 if confirms_soon else scan_s / SCAN_SHARE)
 
     def take_last(self, position: int, on_block: Callable[[], None]) -> None:
         """Takes a snapshot after all ranks have exited in order. Raises OSError and LasgdError."""
