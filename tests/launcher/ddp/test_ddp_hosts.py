@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 import sys
 
 import pytest
 
 pytest.importorskip("fcntl", reason="the benchmarks need Linux")
 
+import spot_jobs
 from ddp import launcher, launcher_faults, launcher_ssh
 from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 from program_runs import Cluster
@@ -75,3 +78,31 @@ def test_a_host_that_cannot_take_part_is_named_with_the_remedy(host, hidden, mes
         run = cluster.start("work", command)
         assert run.process.wait(60) in (1, 2)
     assert message in run.output.splitlines()[-1] and "Traceback" not in run.output, run.output
+
+
+def test_hosts_with_private_folders_resume_after_a_killed_rank_and_a_lost_disk(tmp_path):
+    require("sshd")
+    out = tmp_path / "host0" / "out"
+    out.mkdir(parents=True)
+    options = ["--hosts=desktop,lab", "--max-restarts=1", "--sync=out"]
+    words = [sys.executable, "-m", "lasgd", "run", *options, spot_jobs.PROGRAM]
+    with (
+        launcher_ssh.ssh_hosts(tmp_path, hidden=out) as (_, variables),
+        spot_jobs.Job(tmp_path, "", []) as job,
+    ):
+        job.environment |= variables
+        job.start_command(0, words, job.disk(0))
+        process = int(job.wait_next(r"\[lab\] LOADED 0 on 2 in process (\d+)"))
+        job.wait_next("SAVED", count=3)
+        os.kill(process, signal.SIGKILL)
+        resumed = int(job.wait_next(r"\[lab\] LOADED (\d+)"))
+        assert resumed >= 30
+        job.notice(0)
+        assert job.wait_exit(0) == 128 + signal.SIGTERM
+
+        for path in out.iterdir():  # the folder itself is the other host's mount point
+            path.rename(tmp_path / path.name)
+        job.start_command(0, words, job.disk(0))
+        assert int(job.wait_next(r"(?m)^LOADED (\d+)")) >= resumed
+        job.finish()
+    assert list(out.glob("checkpoint-*/random-1"))
