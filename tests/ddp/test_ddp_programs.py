@@ -299,6 +299,7 @@ def test_ranks_that_resume_from_their_own_replicas_become_equal_in_an_exact_run(
         ("stops_early", "rank 0 continues to train, but rank 1 has ended"),
         ("stops_early_at_barrier", "rank 1 waits in a collective that rank 0 has not called"),
         ("stops_early_and_trains_again", "rank 1 creates a new wrapper"),
+        ("resumed_on_rank_0_alone", "start them with `lasgd run --sync FOLDER`"),
         ("other_model", "disagree on the model"),
         ("other_family", "rank 0 has adamw, and rank 1 has lion"),
         ("unfit_family", "rank 1: the optimizer family 'adam' does not fit SGD"),

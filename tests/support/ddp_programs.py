@@ -645,6 +645,16 @@ def on_rank_1(action):
     training.run(lambda step: (RANK, step) == (1, 30) and action(training))
 
 
+def resumed_on_rank_0_alone():
+    training = Training()
+    if RANK == 0:
+        earlier = Training(wrap=lambda module: module, steps=20)
+        for _ in earlier.steps:
+            earlier.step()
+        training.optimizer.load_state_dict(earlier.optimizer.state_dict())
+    training.run()
+
+
 def stops_early():
     on_rank_1(lambda training: True)
 

@@ -446,8 +446,9 @@ def find_disagreement(statuses: dict[int, Status], passes: int) -> str:
         if first.resumed and status.resumed and _differ(first.resumed, status.resumed):
             return (
                 f"the ranks have resumed from different checkpoints: rank 0 begins "
-                f"{_describe(first.resumed)}, but rank {rank} {_describe(status.resumed)}. Copy "
-                "the checkpoint of rank 0 to all machines, or use a shared folder"
+                f"{_describe(first.resumed)}, but rank {rank} {_describe(status.resumed)}. If "
+                "the machines share no folder, start them with `lasgd run --sync FOLDER`, which "
+                "gives each the newest checkpoint in FOLDER, or copy it to all of them yourself"
             )
     return ""
 

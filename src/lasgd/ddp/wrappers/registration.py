@@ -34,8 +34,8 @@ NOT_CONNECTED = (
 SHARDING_HINT = (
     "the model was sharded within each machine. That needs more memory per GPU, and gives it other "
     "meshes and ZeRO partitions than in the plain program. If this has caused the error, set "
-    "LASGD_DDP=off. To resume without a shared folder, copy the checkpoint from the first machine "
-    "(docs/how-to/sharded.md)"
+    "LASGD_DDP=off. To resume without a shared folder, use `lasgd run --sync FOLDER`, or copy the "
+    "checkpoint from the first machine (docs/how-to/sharded.md)"
 )
 REPLICAS_HINT = (
     "the machines have trained slightly different weights. The model is their mean whenever the "
