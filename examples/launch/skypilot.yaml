@@ -1,24 +1,29 @@
-# Trains on two nodes with eight GPUs each, provisioned by SkyPilot. From a checkout of lasgd:
-#   sky launch examples/launch/skypilot.yaml --secret LASGD_SECRET=$(openssl rand -hex 32)
-num_nodes: 2
+# Runs your train.py on one on-demand machine and up to three spot machines. See docs/how-to/clusters.md.
+#
+# Each spot machine is a managed job of its own. With num_nodes, one preemption would replace all machines and disks.
+name: train
 workdir: .
 
 resources:
-  accelerators: A100:8
+  accelerators: L4:1
+  use_spot: true
+  job_recovery:
+    recover_on_exit_codes: [143] # after SIGTERM, lasgd may exit before the machine has gone
+
+envs:
+  FIRST: "" # the IP address of the first machine, which itself leaves this empty
 
 secrets:
-  LASGD_SECRET: null # required; set on the command line
-
-file_mounts:
-  /data/imagenet: s3://your-bucket/imagenet
+  LASGD_SECRET: null
 
 setup: |
-  pip install '.[train]'
+  export PATH="$PATH:$HOME/.local/bin" # SkyPilot installs uv there
+  uv venv --allow-existing --python 3.11 ~/train-env
+  uv pip install --python ~/train-env -r requirements.txt ./lasgd-*.whl
 
 run: |
-  torchrun \
-    --nnodes "$SKYPILOT_NUM_NODES" \
-    --node-rank "$SKYPILOT_NODE_RANK" \
-    --master-addr "$(echo "$SKYPILOT_NODE_IPS" | head -n 1)" \
-    --nproc-per-node "$SKYPILOT_NUM_GPUS_PER_NODE" \
-    -m lasgd train --preset imagenet --data /data/imagenet --out runs/imagenet
+  source ~/train-env/bin/activate
+  if [ -n "$FIRST" ]; then
+    export LASGD_INVITATION="$FIRST:29600"
+  fi
+  exec lasgd run --machines 1:4 --max-restarts 100 --sync out -- python train.py --output_dir out

@@ -110,7 +110,17 @@ def check_slow_link(arguments: list[str]) -> None:
         check_lasgd(["run", "--", program, *rest])
 
 
+def check_recipe(arguments: list[str]) -> None:
+    """Checks what needs no scheduler: the recipes' names, and the arguments of the container."""
+    for word in arguments:
+        if word.endswith((".yaml", ".sh")):
+            assert (ROOT / "examples" / "launch" / word).is_file()
+    if arguments[0] == "run":
+        check_lasgd(["run", *arguments[arguments.index("train") + 1 :]])
+
+
 CHECKS = {
+    **dict.fromkeys(("docker", "kubectl", "sbatch", "sky"), check_recipe),
     "examples/launch/slow_link.sh": check_slow_link,
     "export": check_export,
     "lasgd": check_lasgd,

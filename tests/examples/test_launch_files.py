@@ -1,86 +1,139 @@
-"""The files that start a run on a cluster: what they start is understood, and they fit the schemas
-they are for.
+"""The recipes for schedulers give each machine a valid `lasgd run`, and lead them to one address.
+
+Their shell code runs with stand-ins for the scheduler's commands and for `lasgd`.
 """
 
 from __future__ import annotations
 
+import json
+import os
 import re
-import shlex
+import subprocess
+from pathlib import Path
 
 import pytest
 
 from example_diffs import EXAMPLES
 from lasgd.commands.app import app
-from ports import free_port
-from training_runs import Command, running
+from lasgd.commands.run import RunOptions, delimit_command
+from lasgd.launcher.ddp.stopping import MAX_WAIT_S
+from lasgd.launcher.ddp.worker_group import STOP_RULES
+from lasgd.network.messaging.secret import Secret
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.posix
 
 LAUNCH = EXAMPLES / "launch"
+DEFAULT_PORT = RunOptions().hosting.port
+STAND_INS = {
+    "lasgd": 'printf "%s\\n" "$LASGD_INVITATION" "$LASGD_SECRET" "$@" > "machine$SLURM_NODEID"',
+    "python": "echo 0123456789abcdef$$",
+    "scontrol": 'if [ "$1" = show ]; then printf "a\\nb\\n"; else echo "$@" > request; fi',
+    "srun": """
+        while [ "${1#--}" != "$1" ]; do shift; done
+        SLURM_NODEID=0 "$@" && SLURM_NODEID=1 "$@"
+        if [ -n "$REACHES_TIME_LIMIT" ]; then kill -USR1 $PPID; fi
+        exit "${SRUN_EXIT_CODE:-0}"
+    """,
+}
+SLURM_JOB = {
+    "SLURM_JOB_ID": "123456",
+    "SLURM_JOB_NODELIST": "a,b",
+    "SLURM_JOB_NUM_NODES": "2",
+    "SLURM_CPUS_PER_TASK": "16",
+}
 
 
-def read_yaml(name: str) -> dict:
-    import yaml
-
-    return yaml.safe_load((LAUNCH / name).read_text())
-
-
-def check_torchrun(arguments: list[str]) -> None:
-    from torch.distributed.run import parse_args
-
-    parsed = parse_args(arguments)
-    assert (
-        parsed.module
-        and parsed.training_script == "lasgd"
-        and "--out" in parsed.training_script_args
-    )
-    app.parse_args(parsed.training_script_args, exit_on_error=False, print_error=False)
+def read_yaml(name: str) -> list[dict]:
+    yaml = pytest.importorskip("yaml")
+    return list(yaml.safe_load_all((LAUNCH / name).read_text()))
 
 
-def test_kubernetes_gets_a_train_job_that_runs_lasgd():
-    from kubeflow_trainer_api.models import TrainerV1alpha1TrainJob
-
-    written = read_yaml("kubernetes.yaml")
-    job = TrainerV1alpha1TrainJob.from_dict(written)
-    assert job is not None and job.spec is not None and job.spec.trainer is not None
-    assert _drop_none(job.to_dict()) == written, "the schema knows every entry"
-    torchrun, *options = [*(job.spec.trainer.command or ()), *(job.spec.trainer.args or ())]
-    assert torchrun == "torchrun"
-    check_torchrun(options)
-
-
-def _drop_none(value):
-    if isinstance(value, dict):
-        return {key: _drop_none(each) for key, each in value.items() if each is not None}
-    return value
+def parse(arguments: list[str]) -> RunOptions:
+    """Returns the options of `lasgd run`, after checking that --sync names the program's folder."""
+    assert arguments[0] == "run"
+    tokens = ["run", *delimit_command(arguments[1:])]
+    _, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
+    options = bound.kwargs["options"]
+    assert bound.args == ("--", "python", "train.py", "--output_dir", options.sync)
+    options.hosting.read_range()
+    return options
 
 
-def test_skypilot_starts_a_command_that_is_understood():
-    written = read_yaml("skypilot.yaml")
-    command = re.sub(r'"\$\(.*?\)"', "host", written["run"].replace("\\\n", " "))
-    command = re.sub(r'"\$\w+"', "2", command)
-    torchrun, *options = shlex.split(command)
-    assert torchrun == "torchrun"
-    check_torchrun(options)
+def run_shell(script: str, folder: Path, **variables: str) -> int:
+    """Runs `script` with the stand-ins, and with `folder` as its home and working directory."""
+    for name, text in STAND_INS.items():
+        (folder / name).write_text(f"#!/bin/bash\n{text}\n")
+        (folder / name).chmod(0o755)
+    environment = {"PATH": f"{folder}:{os.defpath}", "HOME": str(folder), **variables}
+    command = ["bash", "-c", script]
+    return subprocess.run(command, cwd=folder, env=environment, timeout=30, check=False).returncode
 
 
-@pytest.mark.processes
-def test_submitit_starts_two_ranks_on_this_machine(tmp_path):
-    command = [str(LAUNCH / "slurm.py"), "--local", "--gpus", "2", "--"]
-    options = [
-        "--model",
-        "cnn4",
-        "--samples",
-        "640",
-        "--workers",
-        "0",
-        "--device",
-        "cpu",
-        "--out",
-        "run",
-    ]
-    # Otherwise submitit draws a port that the kernel may have given to another test's socket.
-    port = str(free_port())
-    with running(Command(*options, command=command, cwd=tmp_path, MASTER_PORT=port)) as job:
-        assert job.wait() == 0, job.out + job.err
-        assert "replicas identical  yes" in job.out
+def read_machine(path: Path) -> tuple[str, str, RunOptions]:
+    """Returns the invitation, the secret and the options that the stand-in for `lasgd` has got."""
+    invitation, secret, *arguments = path.read_text().splitlines()
+    return invitation, secret, parse(arguments)
+
+
+@pytest.mark.parametrize(("first", "expected"), [("", ""), ("a", f"a:{DEFAULT_PORT}")])
+def test_a_skypilot_machine_joins_if_it_is_given_the_first_one(tmp_path, first, expected):
+    [task] = read_yaml("skypilot.yaml")
+    assert "num_nodes" not in task, "one preemption would delete all disks"
+    assert "LASGD_SECRET" in task["secrets"]
+    activate = tmp_path / "train-env" / "bin" / "activate"
+    activate.parent.mkdir(parents=True)
+    activate.touch()
+
+    assert run_shell(task["run"], tmp_path, FIRST=first) == 0
+    invitation, _, options = read_machine(tmp_path / "machine")
+    assert invitation == expected
+    assert options.hosting.port == DEFAULT_PORT
+
+
+def test_slurms_nodes_get_one_address_and_secret_and_their_own_folders(tmp_path):
+    assert run_shell((LAUNCH / "slurm.sh").read_text(), tmp_path, **SLURM_JOB) == 0
+    first_invitation, first_secret, first = read_machine(tmp_path / "machine0")
+    invitation, secret, other = read_machine(tmp_path / "machine1")
+
+    assert (first_invitation, invitation) == ("", f"a:{first.hosting.port}")
+    assert Secret(secret) == Secret(first_secret)
+    assert first.hosting.read_range() == (2, 2)
+    assert first.sync != other.sync
+    assert first.allow_differences
+    assert not (tmp_path / "request").exists()
+
+
+def test_a_slurm_job_is_requeued_at_its_time_limit_but_not_after_a_failure(tmp_path):
+    script = (LAUNCH / "slurm.sh").read_text()
+    assert run_shell(script, tmp_path, **SLURM_JOB, SRUN_EXIT_CODE="7") == 7
+    assert not (tmp_path / "request").exists()
+
+    assert "#SBATCH --signal=B:USR1@" in script
+    run_shell(script, tmp_path, **SLURM_JOB, REACHES_TIME_LIMIT="1")
+    assert (tmp_path / "request").read_text() == "requeue 123456\n"
+
+
+def test_kubernetes_pods_join_through_the_service_and_sync_their_volumes():
+    service, *jobs = read_yaml("kubernetes.yaml")
+    dockerfile = (LAUNCH / "Dockerfile").read_text()
+    [workdir] = re.findall("^WORKDIR (.*)", dockerfile, re.MULTILINE)
+    [entry_point] = re.findall("^ENTRYPOINT (.*)", dockerfile, re.MULTILINE)
+    program, *prefix = json.loads(entry_point)
+    assert program == "lasgd"
+
+    templates = [job["spec"]["template"] for job in jobs]
+    commands = []
+    for template in templates:
+        [container] = template["spec"]["containers"]
+        options = parse([*prefix, *container["args"]])
+        commands.append(options)
+        mounts = [mount["mountPath"] for mount in container["volumeMounts"]]
+        assert f"{workdir}/{options.sync}" in mounts
+        assert template["spec"]["terminationGracePeriodSeconds"] > MAX_WAIT_S + STOP_RULES.grace_s
+
+    first, other = commands
+    labels = [template.get("metadata", {}).get("labels") for template in templates]
+    assert labels == [service["spec"]["selector"], None]
+    assert service["spec"]["ports"] == [{"port": first.hosting.port}]
+    assert other.join == f"{service['metadata']['name']}:{first.hosting.port}"
+    assert first.hosting.read_range() == (1, 1 + jobs[1]["spec"]["parallelism"])
