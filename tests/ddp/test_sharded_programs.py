@@ -312,3 +312,33 @@ def test_a_zero_checkpoint_moves_between_the_plain_program_and_ours_as_a_univers
     subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
     resumed = run(loading, FOLDER="universal", IS_UNIVERSAL="1")[0].result
     assert_as_good(resumed, run(None, FOLDER="no", IS_UNINTERRUPTED="1")[0].result)
+
+
+@pytest.mark.parametrize(
+    "name", ["fsdp_resized", pytest.param("zero_resized", marks=needs_deepspeed)]
+)
+@pytest.mark.parametrize(
+    "starts",
+    [
+        pytest.param(
+            [((0, 0), "averaging"), ((0, 0, 1, 1), "averaging"), ((0, 0), "auto")],
+            id="two ranks each",
+        ),
+        pytest.param(
+            [((0, 1), "auto"), ((0, 1, 2), "averaging"), ((0,), "auto"), ((0, 1), "auto")],
+            id="one rank each",
+        ),
+    ],
+)
+def test_a_checkpoint_resumes_on_another_number_of_machines_even_on_a_fast_link(run, name, starts):
+    earlier: list[Rank] = []
+    for machines, mode in starts:
+        ranks = run(name, FAST, machines, LASGD_MAY_RESIZE="1", LASGD_DDP=mode, STEPS="12")
+        for index, rank in enumerate(ranks):
+            for variant, own in rank.result.items():
+                saved = earlier[0].result[variant]["saved"] if earlier else None
+                assert own["loaded"] == saved, (machines, variant)
+                if earlier and variant == "stage 3":
+                    local_rank = index % machines.count(0)
+                    assert own["saver"] == (index if index < len(earlier) else local_rank)
+        earlier = ranks

@@ -326,6 +326,35 @@ def fsdp_checkpoint():
     return result(model)
 
 
+def fsdp_resized():
+    """Resumes if there is a checkpoint, trains, and saves. Returns the state before and after."""
+    torch.manual_seed(RANK)
+    model = shard(mlp())
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+
+    def read_state():
+        return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
+
+    def describe():
+        moments = optimizer.state[model[0].weight]["exp_avg"].full_tensor()
+        return {"weights": result(model)["digest"], "moments": digest(moments)}
+
+    loaded = None
+    if Path("saved").exists():
+        state = read_state()
+        dcp.load(state, checkpoint_id="saved")
+        set_state_dict(
+            model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+        )
+        loaded = describe()
+    for _ in range(STEPS):
+        loss_of(model).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    dcp.save(read_state(), checkpoint_id="saved")
+    return {"fsdp": {"loaded": loaded, "saved": describe()}}
+
+
 def skip_batches(count):
     """Continues the data where the checkpoint was saved, instead of repeating it."""
     for _ in range(count):
@@ -510,6 +539,34 @@ def zero_checkpoint():
             state = {name: each.clone() for name, each in engine.module.state_dict().items()}
         wait_killed({"model": state})
     return train_zero(engine)
+
+
+def zero_resized():
+    """Like `fsdp_resized`, with each stage and a `client_state`."""
+    deepspeed = import_deepspeed()
+
+    def describe(engine):
+        moments = deepspeed.utils.safe_get_full_optimizer_state(engine.module[0].weight, "exp_avg")
+        weights = result(engine)["digest"]
+        return {"weights": weights, "moments": digest(moments), "steps": engine.global_steps}
+
+    results = {}
+    for stage in (1, 2, 3):
+        torch.manual_seed(RANK)
+        config = zero_config(stage)
+        with deepspeed.zero.Init(config_dict_or_path=config, enabled=stage == 3):
+            model = mlp()
+        engine = zero_engine(config, model, steps=1000)
+        folder = f"saved{stage}"
+        own = results[f"stage {stage}"] = {"loaded": None}
+        if Path(folder).exists():
+            _, state = engine.load_checkpoint(folder)
+            assert not any("lasgd" in key for key in state)
+            own.update(loaded=describe(engine), saver=state["rank"])
+        train_zero(engine, engine.global_steps + STEPS)
+        engine.save_checkpoint(folder, client_state={"rank": RANK})
+        own["saved"] = describe(engine)
+    return results
 
 
 if __name__ == "__main__":

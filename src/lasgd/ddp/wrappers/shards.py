@@ -89,12 +89,14 @@ class Grid:
             self.wait_first_machine(different)
 
 
-def wait_grid(device: torch.device, shards: int) -> Grid | None:
+def wait_grid(device: torch.device, shards: int, *, needs_same_shards: bool = False) -> Grid | None:
     """Returns the grid, or None if the program stays as it is, and says which. Collective.
 
     Args:
         device: The device of this rank.
         shards: The number of ranks over which the plain program shards its model.
+        needs_same_shards: Whether there must be one shard for each rank of a machine, whatever the
+            link and the number of machines.
     """
     if dist.group.WORLD not in _grids:
         for grid in _grids.values():
@@ -103,7 +105,7 @@ def wait_grid(device: torch.device, shards: int) -> Grid | None:
         _grids.clear()
         # The program may be creating its model on the meta device.
         with torch.device("cpu"):
-            _grids[dist.group.WORLD] = _wait_new_grid(device, shards)
+            _grids[dist.group.WORLD] = _wait_new_grid(device, shards, needs_same_shards)
     return _grids[dist.group.WORLD]
 
 
@@ -112,7 +114,7 @@ def current_grid() -> Grid | None:
     return _grids.get(dist.group.WORLD)
 
 
-def _wait_new_grid(device: torch.device, shards: int) -> Grid | None:
+def _wait_new_grid(device: torch.device, shards: int, needs_same_shards: bool) -> Grid | None:
     mode = modes.read_mode()
     if mode == "off" or dist.get_world_size() == 1:
         return modes.report_unchanged(modes.IS_OFF if mode == "off" else "there is only one rank")
@@ -122,7 +124,8 @@ def _wait_new_grid(device: torch.device, shards: int) -> Grid | None:
         return modes.report_unchanged(NOT_CONNECTED)
     cluster = coordinator.cluster
     sizes = [len(node) for node in cluster.nodes]
-    if cluster.is_one_machine and mode != "averaging":
+    # To average on one machine, each rank would hold a whole replica.
+    if cluster.is_one_machine and (mode != "averaging" or needs_same_shards):
         return modes.report_unchanged("all ranks are on one machine")
     if len(set(sizes)) > 1:
         return modes.report_unchanged(
@@ -130,7 +133,8 @@ def _wait_new_grid(device: torch.device, shards: int) -> Grid | None:
             "their shards would not match. Start equally many on each"
         )
     fast_bytes_per_s = FAST_BYTES_PER_S if device.type == "cpu" else FAST_GPU_BYTES_PER_S
-    if mode == "auto" and cluster.cost.bytes_per_s > fast_bytes_per_s:
+    is_fast = cluster.cost.bytes_per_s > fast_bytes_per_s
+    if mode == "auto" and is_fast and not needs_same_shards:
         return modes.report_unchanged(
             f"the link is fast ({8e-9 * cluster.cost.bytes_per_s:.1f} Gbit/s). "
             "LASGD_DDP=averaging averages all the same"

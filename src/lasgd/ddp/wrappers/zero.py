@@ -29,7 +29,10 @@ from lasgd.ddp.wrappers import zero_checkpoints, zero_writes
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
 from lasgd.errors import ConfigurationError
+from lasgd.system.user_input import read_variable
 
+MAY_RESIZE = "LASGD_MAY_RESIZE"
+"""The environment variable that is 1 if the job may restart with another number of machines."""
 RELEASES = (0, 16), (0, 20)
 """The first and the last tested release. The adapter relies on names that are not public."""
 ENGINE_NAMES = ("mpu", "dp_world_size", "save_zero_checkpoint", "save_non_zero_checkpoint")
@@ -137,6 +140,7 @@ def _initialize(deepspeed: Any, original: Callable, arguments: dict[str, Any]) -
     if not reason and (grid := _wait_grid(deepspeed, arguments.get("args"))):
         return _initialize_within_machine(deepspeed, original, arguments, config, grid)
     engine, optimizer, *others = original(**arguments)
+    zero_checkpoints.install_loading(engine, machine=0)  # several machines may have saved
     if reason and hasattr(optimizer, "step"):  # a reference model has no optimizer
         report_unchanged(reason)
     return engine, optimizer, *others
@@ -151,7 +155,9 @@ def _wait_grid(deepspeed: Any, args: Any) -> Grid | None:
     index = getattr(args, "device_rank", deepspeed.comm.get_local_rank())
     device = torch.device(accelerator.device_name(index))
     accelerator.set_device(device)
-    return wait_grid(device, dist.get_world_size())
+    # DeepSpeed loads a checkpoint only into the number of partitions that has saved it.
+    may_resize = read_variable(MAY_RESIZE) == "1"
+    return wait_grid(device, dist.get_world_size(), needs_same_shards=may_resize)
 
 
 def _find_other_parallelism(deepspeed: Any, arguments: dict[str, Any]) -> str:

@@ -30,7 +30,12 @@ def install(engine: Any, grid: Grid) -> None:
     """Replaces the methods with which an engine saves and loads."""
     writes = engine.save_zero_checkpoint, engine.save_non_zero_checkpoint
     replace(engine, "save_checkpoint", lambda own: _wrap(own, _save, engine, grid, writes))
-    replace(engine, "load_checkpoint", lambda own: _wrap(own, _load, grid))
+    install_loading(engine, grid.ranks.index(dist.get_rank()))
+
+
+def install_loading(engine: Any, machine: int) -> None:
+    """Makes `load_checkpoint` return the `client_state` that a rank of this `machine` has saved."""
+    replace(engine, "load_checkpoint", lambda own: _wrap(own, _load, machine))
 
 
 def _wrap(original: Callable, replacement: Callable, *context: Any) -> Callable:
@@ -88,10 +93,9 @@ def _wait_gathered(state: dict[str, Any], grid: Grid) -> list[Tensor]:
     return states
 
 
-def _load(original: Callable, grid: Grid, *args: Any, **kwargs: Any) -> Any:
+def _load(original: Callable, machine: int, *args: Any, **kwargs: Any) -> Any:
     path, state = original(*args, **kwargs)
     states = state.pop(STATES_KEY, ()) if state else ()
-    machine = grid.ranks.index(dist.get_rank())
     if machine < len(states):  # a further machine begins with the state of the first
         first, own = (_deserialize(states[index]) for index in (0, machine))
         state = {key: value for key, value in state.items() if key not in first} | own
