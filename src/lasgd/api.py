@@ -23,6 +23,7 @@ from lasgd.network.backend.rank_environment import LAUNCH_VARIABLE
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.base import Transport
 from lasgd.records.trackers import Tracker
+from lasgd.system.launcher_protocol import announce_attach
 from lasgd.system.timeouts import ROUND_TIMEOUT_S
 
 if TYPE_CHECKING:
@@ -100,6 +101,7 @@ def attach(
         PeerError: If other ranks do not respond.
     """
     _check_launcher()
+    announce_attach()
     config = AveragingConfig() if config is None else config
     if not isinstance(config, AveragingConfig):
         raise ConfigurationError(
@@ -141,6 +143,7 @@ def connect(config: AveragingConfig | None = None, *, resumes: bool = False) -> 
         PeerError: If other ranks do not respond within `config.start_timeout_s`.
     """
     _check_launcher()
+    announce_attach()
     return wait_connected(config or AveragingConfig(), resumes)
 
 

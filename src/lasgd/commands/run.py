@@ -20,6 +20,7 @@ from lasgd.launcher.ddp import ssh_hosts
 from lasgd.launcher.ddp.attempts import AttemptRegistry
 from lasgd.launcher.ddp.job import Job, JobRunner, check_command, exit_on_signal
 from lasgd.launcher.ddp.offers import RunSettings
+from lasgd.launcher.elastic import attach_check
 from lasgd.launcher.elastic.hosting import ANNOUNCE_AFTER_S, Lighthouse
 from lasgd.launcher.elastic.local_ranks import ElasticAgent
 from lasgd.launcher.network.invitation import INVITATION, PROMPT, Invitation
@@ -243,7 +244,7 @@ def _run_elastic(
         stack.enter_context(lighthouse)
 
     def rank_command(rank: int, local_rank: int) -> RankCommand:
-        environment = {QUIET: "" if options.verbose else "1"}
+        environment = {QUIET: "" if options.verbose else "1"} | attach_check.check_variables()
         # The processes of a node see all GPUs, and choose theirs by LOCAL_RANK.
         if gpus and options.within_node != "sync":
             environment |= gpus[local_rank % len(gpus)]

@@ -1,6 +1,7 @@
 """The files through which a rank and its launcher inform each other.
 
-A rank writes its state and its process ID, and the launcher marks that the run is over.
+A rank writes its state, its process ID and that it has called `attach`. The launcher marks that the
+run is over.
 """
 
 import atexit
@@ -23,6 +24,25 @@ def is_run_over() -> bool:
     if not state_file:
         return False
     return Path(state_file).with_name(RUN_OVER_FILE).exists()
+
+
+def announce_attach() -> None:
+    """Tells all processes of this rank that the program has called `attach` or `connect`."""
+    if os.environ.get(STATE_FILE):
+        with contextlib.suppress(OSError):
+            _attach_file().touch()
+
+
+def is_attach_missing() -> bool:
+    """Returns whether this rank has a launcher, but no process has called `announce_attach`."""
+    if not os.environ.get(STATE_FILE):
+        return False
+    # A process that outlives the launcher finds the whole folder gone.
+    return _attach_file().parent.exists() and not _attach_file().exists()
+
+
+def _attach_file() -> Path:
+    return Path(os.environ[STATE_FILE]).with_suffix(".attached")
 
 
 def pid_file(state_file: Path) -> Path:

@@ -9,6 +9,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 import torch
@@ -215,6 +216,55 @@ def test_each_rank_gets_one_gpu_and_its_arguments_without_any_extra(run, tmp_pat
     assert seen == [("3", "1", "0", str(tmp_path)), ("5", "0", "0", str(tmp_path))]
     assert starts(tmp_path)[0]["argv"] == ["--ranks", "7", "--", "-h"]
     assert "it must call lasgd.attach" in command.err
+
+
+STEPS = """
+import subprocess, sys, torch
+
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+"""
+UNATTACHED = """
+try:
+    optimizer.step()
+finally:
+    print("has continued")
+"""
+ATTACHED_LATE = """
+import lasgd
+
+group = lasgd.connect()
+optimizer.step()
+averaging = lasgd.attach(model, optimizer, samples=8, batch_size=1, group=group)
+for x in averaging.batches([torch.ones(1, 1)]):
+    model(x).sum().backward()
+    optimizer.step()
+subprocess.run([sys.executable, "unattached.py"], check=True)  # as an evaluation may train a probe
+"""
+
+
+def run_cold(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Starts new interpreters, because forked ones would not import `sitecustomize`."""
+    (folder / "unattached.py").write_text(STEPS + UNATTACHED)
+    (folder / "late.py").write_text(STEPS + ATTACHED_LATE)
+    hosting = "--bind=127.0.0.1", "--port=0", "--invitation-file=invitation"
+    command = [sys.executable, "-m", "lasgd", "run", "--elastic", *hosting, *arguments]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=200)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interpreter", [(), (sys.executable,)], ids=["script", "command"])
+def test_a_program_that_does_not_attach_is_refused_at_its_first_step(tmp_path, interpreter):
+    done = run_cold(tmp_path, "--ranks=2", "--", *interpreter, "unattached.py")
+    assert done.returncode == 1 and "has continued" not in done.stdout
+    [line] = done.stderr.splitlines()
+    assert "without having called lasgd.attach" in line and "--machines MIN:MAX" in line
+
+
+@pytest.mark.slow
+def test_after_connect_a_program_and_its_child_processes_may_step_any_optimizer(tmp_path):
+    done = run_cold(tmp_path, "late.py")
+    assert done.returncode == 0 and "has continued" in done.stdout, done.stderr
 
 
 def test_a_script_that_closes_its_averaging_without_finishing_fails(run):

@@ -1,4 +1,4 @@
-"""Replaces DistributedDataParallel in the processes of `lasgd run` and `-m lasgd.ddp`."""
+"""Installs lasgd's hooks in the Python processes of `lasgd run` and `-m lasgd.ddp`."""
 
 import contextlib
 import importlib
