@@ -83,6 +83,7 @@ def test_a_further_machine_is_admitted_after_a_checkpoint_and_its_old_files_are_
     job.start(2)
     loaded = int(job.wait_next(r"LOADED (\d+) on 3"))
     assert loaded == int(job.find(r"SAVED (\d+)")[-1])
+    assert job.find("restarting all ranks.*") == ["restarting all ranks"]  # none is spent
     job.finish()
     assert [path.read_text() for path in old.parent.glob(".lasgd-sync/set-aside/1/*/model")] == [
         "of another job"

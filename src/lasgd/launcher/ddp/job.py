@@ -125,7 +125,7 @@ class JobRunner:
                 self._record.add_restart(self._history)
             self._say(outcome.message)
             count = f" ({self._history.restarts} of {assignment.settings.max_restarts})"
-            self._say(f"restarting all ranks{'' if outcome.cause == 'newcomer' else count}")
+            self._say(f"restarting all ranks{'' if outcome.cause == 'arrival' else count}")
 
     def _wait_start(self, start: OneStart) -> Outcome:
         """Runs one start, and returns its outcome for this machine."""
