@@ -43,12 +43,14 @@ def _replace_ddp(torch: Any) -> None:
 
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+    from lasgd.ddp.interception.agent_store import separate_starts
     from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
     from lasgd.ddp.wrappers.modes import explain_step
 
     torch.nn.parallel.DistributedDataParallel = DistributedDataParallel
     torch.nn.parallel.distributed.DistributedDataParallel = DistributedDataParallel
     register_optimizer_step_pre_hook(torch._disable_dynamo(explain_step))
+    separate_starts()
 
 
 def _replace_fully_shard(module: Any) -> None:
