@@ -56,7 +56,10 @@ class LightRanks:
         else:
             while not address.exists():
                 time.sleep(0.02)
-            self._peers = [socket.create_connection(("127.0.0.1", int(address.read_text())))]
+            try:
+                self._peers = [socket.create_connection(("127.0.0.1", int(address.read_text())))]
+            except ConnectionError:
+                raise PeerError("rank 0 has ended") from None
         announce_process()
         self._boundaries = StepBoundaries(ProgressFile(progress_path(launch.folder, rank)), 1)
         parameter = types.SimpleNamespace(numel=lambda: 50_000)

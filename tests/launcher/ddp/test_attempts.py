@@ -134,6 +134,19 @@ def test_a_peer_error_decides_only_if_no_other_failure_follows(has_cause):
     assert run.report(1).message == (FAILURE.message if has_cause else "a consequence")
 
 
+@pytest.mark.parametrize(("answering", "cause"), [((0, 1), "program"), ((0,), "machine")])
+def test_a_peer_error_is_the_programs_failure_if_all_machines_still_answer(answering, cause):
+    run = Run()
+    run.start(0, 1)
+    error = Outcome(1, "the ranks differ", restarts=True, cause="machine")
+    run.report(0, error, is_peer_error=True)
+    run.now_s = 1
+    for agent in answering:
+        run.report(agent, error, is_peer_error=True)
+    run.now_s = ROOT_CAUSE_S + 1
+    assert run.report(0, error, is_peer_error=True).cause == cause
+
+
 @pytest.mark.parametrize("has_succeeded", [False, True])
 def test_a_silent_machine_is_named_unless_its_ranks_have_succeeded(has_succeeded):
     run = Run()

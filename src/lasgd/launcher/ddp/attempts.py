@@ -304,6 +304,10 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         if attempt.peer_error:
             reported_s, outcome = attempt.peer_error
             if now_s > reported_s + ROOT_CAUSE_S:
+                # If every machine still answers, the ranks have disagreed, and may do so again.
+                machines = attempt.machines.values()
+                if all(each.seen_s > reported_s for each in machines):
+                    outcome = outcome._replace(cause="program")
                 self._decide(attempt, outcome)
         elif all(machine.report.state == "finished" for machine in attempt.machines.values()):
             self._decide(attempt, Outcome())

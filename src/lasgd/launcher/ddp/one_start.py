@@ -121,7 +121,8 @@ class OneStart:
         workers = self._workers
         progress = workers.read_progress() if workers else MachineProgress([Progress()])
         first_step_s = (workers and workers.first_step_s) or self.ended_s
-        saved = self._heartbeat.status.saved
+        # The registry learns of a checkpoint only with the next heartbeat.
+        saved = max(self._heartbeat.status.saved, self._folder.saved if self._folder else 0)
         if workers and workers.complete_at and progress.saved >= progress.latest - 1:
             saved = progress.latest  # the program has answered the signal with a save
         training_s = self.ended_s - first_step_s
