@@ -14,6 +14,7 @@ import pytest
 import torch
 
 from function_runs import FAST, MODERATE, SLOW, Rank, run_program
+from helpers import needs_muon
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
 needs_deepspeed = pytest.mark.skipif(
@@ -55,6 +56,7 @@ def assert_replicas_equal(ranks: list[Rank]) -> None:
         "accumulation_and_recomputation",
         "adapters",
         "skipping_rank",
+        pytest.param("muon", marks=needs_muon),
     ],
 )
 def test_every_rank_averages_its_shards_and_the_model_is_as_good_as_the_plain_one(run, name):

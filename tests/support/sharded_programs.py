@@ -86,6 +86,26 @@ def fsdp():
     return train(shard(mlp()))
 
 
+def muon():
+    model = shard(mlp())
+
+    class Gathering(torch.optim.Muon):
+        def step(self):
+            model[0].weight.full_tensor()
+            return super().step()
+
+    matrices = [model[0].weight, model[2].weight]
+    rest = [each for each in model.parameters() if each not in set(matrices)]
+    optimizers = [Gathering(matrices, 0.02), torch.optim.AdamW(rest, 0.01)]
+    schedules = [torch.optim.lr_scheduler.CosineAnnealingLR(each, STEPS) for each in optimizers]
+    for _ in range(STEPS):
+        loss_of(model).backward()
+        for each in optimizers + schedules:
+            each.step()
+        model.zero_grad()
+    return result(model)
+
+
 def changed_line():
     return train(shard(mlp(), lasgd.fully_shard))
 

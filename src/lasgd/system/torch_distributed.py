@@ -8,6 +8,7 @@ annotations and in functions, but not while they are imported.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -28,9 +29,10 @@ def count_default_collectives() -> int:
     return _count_collectives(dist.group.WORLD) if has_default_group() else 0
 
 
-def count_collectives() -> int:
-    """Like `count_default_collectives`, but includes the groups from `new_group`."""
-    return sum(map(_count_collectives, tuple(dist.distributed_c10d._world.pg_map)))
+def count_collectives(selects: Callable[[Any], bool] = lambda group: True) -> int:
+    """Like `count_default_collectives`, but for all groups that `selects` accepts."""
+    groups = tuple(dist.distributed_c10d._world.pg_map)
+    return sum(map(_count_collectives, filter(selects, groups)))
 
 
 def _count_collectives(group: Any) -> int:

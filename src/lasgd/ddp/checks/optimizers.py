@@ -31,7 +31,7 @@ from lasgd.ddp.checks.lockstep import LEAD, CallLog, Resumed, Status
 from lasgd.ddp.checks.norms import SkipWatch
 from lasgd.ddp.checks.unaveraged import ChangeWatch
 from lasgd.errors import ConfigurationError
-from lasgd.system.torch_distributed import count_collectives, count_default_collectives
+from lasgd.system.torch_distributed import count_collectives
 
 MAX_PASSES_PER_STEP = 256
 """With more passes per optimizer step, the program probably updates its weights by hand."""
@@ -64,6 +64,8 @@ class OptimizerWatch:
         self.averaged: list[Optimizer] = []
         """The optimizers that are or were averaged."""
         self.is_averaging = False
+        self.has_shards = False
+        """Whether the ranks of a machine hold one replica together."""
         self.is_in_step = False
         """Whether one of the wrappers' optimizers is stepping, and not running its closure."""
         self.is_stepping = False
@@ -72,7 +74,7 @@ class OptimizerWatch:
         self._on_step = on_step
         self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
         self._rates = StepRates()
-        self._collectives = CollectiveWatch(lambda: self.is_averaging, calls)
+        self._collectives = CollectiveWatch(lambda: self.is_averaging or self.has_shards, calls)
         self._steps = 0  # of the averaged optimizers
         self._scalers: list[torch.GradScaler] = []
         self._skips = SkipWatch(self._has_overflowed)
@@ -307,9 +309,13 @@ class StepRates:
 class CollectiveWatch:
     """Finds the optimizers that communicate in `step`, and therefore expect equal replicas."""
 
-    def __init__(self, is_averaging: Callable[[], bool], calls: CallLog) -> None:
+    def __init__(self, ignores_machine: Callable[[], bool], calls: CallLog) -> None:
+        """While it `ignores_machine`, the collectives within this machine do not count.
+
+        Averaging has some within the step, and the shards of one replica may be gathered there.
+        """
         self._calls = calls
-        self._is_averaging = is_averaging
+        self._ignores_machine = ignores_machine
         self._communicating = weakref.WeakSet[Optimizer]()
         self._count = 0  # of the collectives that are not the optimizer's
         self._is_in_step = False
@@ -323,10 +329,10 @@ class CollectiveWatch:
         return wrap_closure(args, kwargs, self._run_closure)
 
     def _count_collectives(self) -> int:
-        if not self._is_averaging():
+        if not self._ignores_machine():
             return count_collectives()
-        # Averaging uses the group of a node within the step, so that does not count then.
-        return count_default_collectives() + self._calls.between_machines
+        # Not every backend counts its collectives, and the log misses those that C++ code calls.
+        return count_collectives(self._calls.spans_machines) + self._calls.between_machines
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         before = self._count_collectives()

@@ -133,8 +133,10 @@ class Coordinator:
         if self._passes:
             self._passes = 0
             self._reductions = []
+            self._is_timer_outdated = True
         self._optimizers.forget_wrappers()
         self._reductions.append(reduction)
+        self._optimizers.has_shards = all(each.grid for each in self._reductions)
         weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
 
     def _remove(self, reference: weakref.ref[Reduction]) -> None:
