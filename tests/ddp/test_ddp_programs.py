@@ -61,6 +61,12 @@ def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, na
     assert first.result["loss"] == second.result["loss"]
 
 
+def test_a_second_training_is_averaged_as_soon_as_the_first(run):
+    stats = run("second_training")[0].result["stats"]
+    first, both = (each["lasgd/steps"] - each["lasgd/averaged_steps"] for each in stats)
+    assert both == 2 * first
+
+
 def test_the_last_line_names_a_slow_rank_which_costs_no_quality(run):
     first, _ = run("slow_rank")
     assert_averaged(first, run("plain", None)[0])

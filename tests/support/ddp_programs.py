@@ -179,7 +179,8 @@ def one_rank_overflows():
 def second_training():
     first = Training(steps=30)
     first.run()
-    return Training(first.model.module).run()
+    earlier = lasgd.stats()
+    return Training(first.model.module).run() | {"stats": [earlier, lasgd.stats()]}
 
 
 def second_optimizer(training=None):

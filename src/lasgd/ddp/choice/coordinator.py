@@ -102,6 +102,7 @@ class Coordinator:
         self._passes = 0  # of the current training
         self._cost_s = 0.0  # that averaging is expected to add to an iteration
         self._earlier_saved_s = 0.0  # before the latest trial
+        self._is_timer_outdated = False
         self._has_new_pass = False
         self._has_explained = False
         self._reductions: list[Reduction] = []  # the wrappers of the current training
@@ -192,6 +193,10 @@ class Coordinator:
     def begin_forward(self, reduction: Reduction) -> None:
         """Starts the clocks and the recording, at the first forward pass with gradients."""
         if self.timer is not None:
+            if self._is_timer_outdated:
+                self._is_timer_outdated = False
+                self._kind = "exact"
+                self.timer.restart()
             return
         if self.cluster.rank == 0 and (folder := read_variable("LASGD_RUN")):
             from lasgd.ddp.reporting.recording import DdpRecorder  # pydantic is slow to import

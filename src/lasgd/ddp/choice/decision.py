@@ -89,6 +89,13 @@ class IterationTimer:
         self._wrappers.append(wrapper_id)
         return is_first
 
+    def restart(self) -> None:
+        """Begins the first iteration of another training, which has other wrappers."""
+        self._previous = Timestamp(self._device)
+        self._marks = []
+        self._wrappers.clear()
+        self.wrapper_count = 1
+
     def end_iteration(self, kind: Kind) -> list[IterationTimes]:
         """Ends the previous iteration. Returns those that the device has completed since."""
         if self._marks:
