@@ -18,12 +18,13 @@ from torch.utils.checkpoint import checkpoint
 
 import lasgd
 from lasgd.averaging.model.recovery import PersistenceTest
-from lasgd.ddp.checks.lockstep import IterationTimes, Resumed, Status, find_disagreement
+from lasgd.ddp.checks.lockstep import IterationTimes, Overheads, Resumed, Status, find_disagreement
 from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.choice.background import LinkShare
 from lasgd.ddp.choice.coordinator import Coordinator
 from lasgd.ddp.choice.decision import IterationTimer
 from lasgd.ddp.choice.equalizing import wait_mean
+from lasgd.ddp.interception import program_calls
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import AllReduceCost
 from lasgd.ddp.reporting.monitor import Monitor
@@ -99,6 +100,53 @@ def test_the_wait_at_the_end_of_a_backward_pass_is_timed(monkeypatch, is_reentra
     first.weight.register_post_accumulate_grad_hook(lambda _: queue(lambda: advance(10.0)))
     last(checkpoint(middle, first(torch.ones(1)), use_reentrant=is_reentrant)).backward()
     assert timer.end_iteration("exact") == [IterationTimes(13.0, 10.0, "exact")]
+
+
+def test_a_blocking_collective_of_the_program_is_timed_until_it_is_complete(monkeypatch):
+    now_s = 0.0
+
+    def wait():
+        nonlocal now_s
+        now_s += 3.0
+
+    def time_call(call):
+        call.timing = timer.spending("collectives_s")
+
+    monkeypatch.setattr("lasgd.system.devices.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr(program_calls, "_handlers", [time_call])
+    timer = IterationTimer(torch.device("cpu"))
+    for is_async in (False, True):
+        options = SimpleNamespace(asyncOp=is_async)
+        program_calls._run(None, "barrier", lambda _: SimpleNamespace(wait=wait), options)
+    with timer.waiting():
+        pass
+    assert timer.end_iteration("averaged")[0].overheads == Overheads(collectives_s=3.0)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "shares", "remedy"),
+    [
+        ([(0.0, 0.1, 0.0, 0.0)] * 2, [90, 10, 0, 0, 0], ""),
+        ([(0.0, 0.3, 0.0, 0.0)] * 2, [70, 30, 0, 0, 0], "Accumulate"),
+        ([(0.4, 0.0, 0.4, 0.0)] * 2, [60, 0, 40, 0, 0], "Evaluate and save less"),
+        (
+            [(0.6, 0.0, 0.0, 0.0), (0.0, 0.0, 0.0, 0.0)],
+            [70, 0, 0, 30, 0],
+            "of rank 4 is the slowest",
+        ),
+        ([(0.0, 0.0, 0.0, 0.1), (0.0, 0.0, 0.0, 0.7)], [60, 0, 0, 30, 10], "of rank 0 is the slow"),
+        ([(0.0, 0.0, 0.0, 0.5)] * 2, [50, 0, 0, 0, 50], "Log less often"),
+    ],
+)
+def test_the_time_is_divided_by_its_causes_and_a_large_one_gets_its_remedy(nodes, shares, remedy):
+    monitor = Monitor([[0], [4]], is_speaker=False)
+    monitor.add_times([IterationTimes(9.0, 8.0, "exact")] * 2)
+    monitor.add_times(
+        [IterationTimes(1.0, wait_s, "averaged", Overheads(*rest)) for wait_s, *rest in nodes]
+    )
+    line, _, remedies = monitor.describe_time().partition("). ")
+    assert list(map(int, re.findall(r"(\d+) %", line))) == shares
+    assert remedy in remedies and bool(remedy) == bool(remedies)
 
 
 def test_an_iteration_has_a_pass_of_each_wrapper():

@@ -152,12 +152,23 @@ T = TypeVar("T")
 Kind = Literal["exact", "averaged", "switch"]
 
 
+class Overheads(NamedTuple):
+    """The time that the training thread has spent on other things than the program's steps."""
+
+    rounds_s: Seconds = 0.0
+    pauses_s: Seconds = 0.0
+    """This is a part of the waiting time."""
+    collectives_s: Seconds = 0.0
+
+
 class IterationTimes(NamedTuple):
     """The time from the end of one iteration to that of the next, and the part spent waiting."""
 
     duration_s: Seconds
     wait_s: Seconds
     kind: Kind
+    overheads: Overheads = Overheads()
+    """Those that have become known since the previous iteration."""
 
 
 class Resumed(NamedTuple):

@@ -75,6 +75,7 @@ class BackgroundAveraging:
         self._first_line = f"averaging in the background, because {reason}. {WHAT_HAPPENS}"
         self._cluster = cluster
         self._say = say
+        self._timer = reductions[0].coordinator.timer
         optimizers = watch.averaged
         grid = reductions[0].grid
         self._model = model = _combine(reductions, optimizers)
@@ -175,13 +176,15 @@ class BackgroundAveraging:
         if not averager.has_started:
             # If averaging began in the closure of a step, that step has run without hooks.
             averager.write_monitor.accept()
-        averager.before_step()
-        if self._merges_early:
-            averager.replica.merge_and_defer()
+        with self._timer.spending("rounds_s"):
+            averager.before_step()
+            if self._merges_early:
+                averager.replica.merge_and_defer()
 
     def _after_step(self, skipped: int) -> None:
         averager = self.averager
-        averager.after_step(skipped, self._hooks.is_in_use)
+        with self._timer.spending("rounds_s"):
+            averager.after_step(skipped, self._hooks.is_in_use)
         notes = averager.pop_notes()
         if not self._first_line:
             for note in notes:

@@ -92,7 +92,7 @@ class Coordinator:
         """Whether the program has a GradScaler on any rank."""
         self._say = self.monitor.say
         self.calls = CallLog(next(node for node in cluster.nodes if cluster.rank in node))
-        program_calls.add_handler(self.calls.add_call)
+        program_calls.add_handler(self._on_call)
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s, self.calls)
         self._norms: NormRatios | None = None
         self._choice = Choice()
@@ -243,6 +243,15 @@ class Coordinator:
             self.monitor.add_saving(self._choice.wait_s, self._cost_s)
         self._kind = "averaged" if self.background else "exact"
         return times
+
+    def _on_call(self, call: program_calls.Call) -> None:
+        """Counts a collective of the program, and times it if it delays an averaged step."""
+        earlier = self.calls.between_machines
+        self.calls.add_call(call)
+        is_delaying = self.background and self.calls.between_machines > earlier
+        if is_delaying and self.timer and not self.timer.is_waiting:
+            self.monitor.account.add_collective()
+            call.timing = self.timer.spending("collectives_s")
 
     def _on_step(self, steps: int) -> None:
         """Counts a step of an optimizer that has now taken `steps`."""
@@ -442,7 +451,7 @@ class Coordinator:
             self.cluster.cost = reduction.handshake.wait_cost()
         for each in trained:
             each.is_averaged = True
-        self.has_scaler = check.has_scaler
+        self.has_scaler = self.monitor.account.has_scaler = check.has_scaler
         self._earlier_saved_s = self.monitor.totals.saved_s
         self._optimizers.begin_averaging(found)
         self.background = BackgroundAveraging(
@@ -491,7 +500,7 @@ class Coordinator:
         Raises PeerError.
         """
         self._optimizers.close()
-        program_calls.remove_handler(self.calls.add_call)
+        program_calls.remove_handler(self._on_call)
         if self._recorder:
             self._recorder.stop_logging()  # while the statistics are still those of the training
         try:
@@ -499,6 +508,8 @@ class Coordinator:
         finally:
             self._choice.move(Event.NEVER)
             self._lockstep.close()
+            if self.monitor.account.iterations:
+                self._say(self.monitor.describe_time())
             if self.monitor.totals.steps:
                 self._say(self.monitor.describe_run())
             if self._recorder:

@@ -10,16 +10,16 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from enum import StrEnum, auto
 from statistics import fmean, pvariance
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch.autograd import Variable
 
-from lasgd.ddp.checks.lockstep import LEAD, IterationTimes, Kind
+from lasgd.ddp.checks.lockstep import LEAD, IterationTimes, Kind, Overheads
 from lasgd.errors import InternalError
 from lasgd.system.devices import Timestamp, has_streams, use_stream
 
@@ -36,6 +36,8 @@ class IterationTimer:
         self._marks: list[Timestamp] = []  # the beginnings and ends of the waits, alternately
         self._overlapping: Timestamp | None = None  # the end of the latest such block
         self._pending: deque[tuple[Timestamp, list[Timestamp], Kind]] = deque()
+        self._spans: deque[tuple[str, Timestamp, Timestamp]] = deque()  # of `spending`
+        self._spent_s: dict[str, float] = defaultdict(float)  # by the spans that are complete
         self._backwards: set[int] = set()  # the calls that are being watched
         self._wrappers: list[int] = []  # of the passes of the current iteration
         self.wrapper_count = 1
@@ -47,6 +49,24 @@ class IterationTimer:
         self._mark()
         yield
         self._mark()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a wait has begun, and not ended yet."""
+        return len(self._marks) % 2 == 1
+
+    @contextlib.contextmanager
+    def spending(self, name: Literal["rounds_s", "pauses_s", "collectives_s"]) -> Iterator[None]:
+        """Adds the block to a field of `Overheads`."""
+        begin = Timestamp(self._device)
+        yield
+        self._spans.append((name, begin, Timestamp(self._device)))
+        self._add_spans()  # or a long evaluation would pile them up
+
+    def _add_spans(self) -> None:
+        while self._spans and self._spans[0][2].is_complete:
+            name, begin, end = self._spans.popleft()
+            self._spent_s[name] += begin.seconds_until(end)
 
     @contextlib.contextmanager
     def overlapping(self, training_stream: Any) -> Iterator[None]:
@@ -104,11 +124,14 @@ class IterationTimer:
             self._marks = []
             self._backwards.clear()
         completed = []
+        self._add_spans()
         while self._pending and self._pending[0][1][-1].is_complete:
             previous, marks, kind = self._pending.popleft()
             wait_s = sum(map(Timestamp.seconds_until, marks[::2], marks[1::2]))
             duration_s = previous.seconds_until(marks[-1])
-            completed.append(IterationTimes(round(duration_s, 5), round(wait_s, 5), kind))
+            spent = Overheads(**{name: round(each, 5) for name, each in self._spent_s.items()})
+            self._spent_s.clear()
+            completed.append(IterationTimes(round(duration_s, 5), round(wait_s, 5), kind, spent))
         return completed
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,6 +33,8 @@ class Call:
     arguments: tuple[Any, ...]
     afterwards: list[Callable[[], None]] = field(default_factory=list)
     """What a handler wants done once the collective is complete, which makes the call blocking."""
+    timing: AbstractContextManager[None] | None = None
+    """A context for the time in which the call blocks the program."""
 
 
 Handler = Callable[[Call], None]
@@ -78,9 +81,13 @@ def _run(group: Any, name: str, method: Callable, *arguments: Any, **options: An
     call = Call(group, name, (*arguments, *options.values()))
     for handler in _handlers:
         handler(call)
-    work = method(*arguments, **options)
-    if call.afterwards and work is not None:  # NCCL returns none for a blocking call
-        work.wait()
+    # The function that has called this method would wait in its next line.
+    is_blocking = any(getattr(each, "asyncOp", None) is False for each in call.arguments[-1:])
+    must_wait = call.afterwards or (call.timing and is_blocking)
+    with call.timing or nullcontext():
+        work = method(*arguments, **options)
+        if must_wait and work is not None:  # NCCL returns none for a blocking call
+            work.wait()
     for action in call.afterwards:
         action()
     return work

@@ -174,7 +174,8 @@ class Pauses:
         # A backward pass that is still to come must not be rejected.
         tensors = tuple(slot.tensor() for slot in self._layout.slots)
         unnoticed = torch.autograd._unsafe_preserve_version_counter(tensors)
-        with self._coordinator.timer.waiting(), unnoticed:
+        timer = self._coordinator.timer
+        with timer.waiting(), timer.spending("pauses_s"), unnoticed:
             means = self._wait_held(hands_over=averager.is_member and not written)
             if not means:
                 return False

@@ -9,8 +9,10 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+import numpy as np
+
 from lasgd.averaging.averager import Averager
-from lasgd.ddp.checks.lockstep import IterationTimes
+from lasgd.ddp.checks.lockstep import IterationTimes, Overheads
 from lasgd.errors import format_count
 from lasgd.system.output import format_duration, report
 
@@ -20,6 +22,15 @@ MIN_SLOWDOWN = 0.1
 MIN_STANDARD_ERRORS = 4
 """A rank is called slow if it takes this share longer than the others, and chance cannot explain
 that."""
+MAX_OVERHEAD = 0.2
+"""Anything but computing that takes this share of the time gets its remedy."""
+REMEDIES = {
+    "rounds": "Accumulate gradients, so that a step does more work",
+    "pauses": "Evaluate and save less often",
+    "slower ranks": "The machine of rank {slowest} is the slowest. Replace it, or train without it",
+    "collectives": "Each of those waits for the network. Log less often, turn off metrics that are "
+    "gathered in every step, or use machines that are closer together",
+}
 
 
 @dataclass
@@ -55,12 +66,49 @@ class DdpStats:
         return {f"lasgd/{name}": value for name, value in values if isinstance(value, int | float)}
 
 
+class TimeAccount:
+    """Where the time of the averaged iterations has gone, in the mean over all nodes."""
+
+    def __init__(self, nodes: int):
+        self.iterations = 0
+        self.collectives = 0
+        """The program's calls that span machines."""
+        self.has_scaler = False
+        self._totals_s = np.zeros((nodes, 2 + len(Overheads._fields)))
+
+    def add_collective(self) -> None:
+        """Counts a call of the program."""
+        self.collectives += 1
+
+    def add(self, times: Sequence[IterationTimes]) -> None:
+        """Adds one iteration of all nodes."""
+        self.iterations += 1
+        self._totals_s += [(each.duration_s, each.wait_s, *each.overheads) for each in times]
+
+    def read_shares(self) -> tuple[dict[str, float], int]:
+        """Returns the share of "computing" and of each key of REMEDIES, and the slowest node."""
+        duration_s, wait_s, rounds_s, pauses_s, collectives_s = self._totals_s.T  # (nodes,)
+        blocked_s = wait_s - pauses_s + collectives_s
+        # What even the slowest node waits is the network's. A GradScaler's all-reduce is a wait.
+        network_s = (blocked_s if self.has_scaler else collectives_s).min()
+        spent_s = {
+            "rounds": rounds_s.mean(),
+            "pauses": pauses_s.mean(),
+            "slower ranks": blocked_s.mean() - network_s,
+            "collectives": network_s,
+        }
+        total_s = max(duration_s.mean(), sum(spent_s.values()), 1e-9)
+        shares = {name: max(0.0, float(each / total_s)) for name, each in spent_s.items()}
+        return {"computing": max(0.0, 1 - sum(shares.values()))} | shares, int(blocked_s.argmin())
+
+
 class Monitor:
     """The training thread adds events, and any thread may call `stats`."""
 
     def __init__(self, nodes: Sequence[Sequence[int]], is_speaker: bool):
         """Only a process that `is_speaker` prints."""
         self.totals = DdpStats()
+        self.account = TimeAccount(len(nodes))
         self.averager: Averager | None = None
         self.is_sharded = False
         """Whether lasgd has sharded a model within each machine."""
@@ -100,6 +148,8 @@ class Monitor:
         computed_s = [each.duration_s - each.wait_s for each in times]
         total_s = sum(computed_s)
         self._iterations += 1
+        if times[0].kind == "averaged":
+            self.account.add(times)
         for index, own_s in enumerate(computed_s):
             self._ranks[index]["computed_s"] += own_s
             self._ranks[index]["waited_s"] += times[index].wait_s
@@ -123,6 +173,8 @@ class Monitor:
         if self._is_speaker and now_s - self._reported_s > REPORT_INTERVAL_S:
             self._reported_s = now_s
             report(self.stats().summary)
+            if self.averager and self._find_remedies():
+                report(self.describe_time())
 
     def stats(self) -> DdpStats:
         """Returns the current statistics, without communicating or synchronizing."""
@@ -147,6 +199,24 @@ class Monitor:
             f"saved about {format_duration(stats.saved_s)}; {state}"
         )
         return stats
+
+    def describe_time(self) -> str:
+        """Says where the time of the averaged steps has gone, and what would save much of it."""
+        shares, _ = self.account.read_shares()
+        computing, rounds, pauses, slower, calls = (f"{100 * n:.0f} %" for n in shares.values())
+        per_step = self.account.collectives / max(1, self.totals.averaged_steps)
+        line = (
+            f"the averaged steps have spent {computing} of their time computing, {rounds} on "
+            f"lasgd's rounds, {pauses} in pauses, {slower} waiting for slower ranks, and {calls} "
+            f"in the program's own collectives ({round(per_step, 1):g} per step"
+            f"{', and that of its GradScaler' * self.account.has_scaler})"
+        )
+        return ". ".join([line, *self._find_remedies()])
+
+    def _find_remedies(self) -> list[str]:
+        shares, slowest = self.account.read_shares()
+        large = [remedy for name, remedy in REMEDIES.items() if shares[name] >= MAX_OVERHEAD]
+        return [remedy.format(slowest=self._nodes[slowest][0]) for remedy in large]
 
     def describe_run(self) -> str:
         """Returns the last line."""
