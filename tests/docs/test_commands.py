@@ -102,7 +102,7 @@ def check_export(arguments: list[str]) -> None:
 
 
 def check_slow_link(arguments: list[str]) -> None:
-    mbit, program, *rest = arguments
+    mbit, program, *rest = arguments[2:] if arguments[0] == "--round-trip" else arguments
     assert mbit.isdigit()
     if program == "lasgd":
         check_lasgd(rest)
