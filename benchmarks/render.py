@@ -44,6 +44,7 @@ BLOCKS = {
     "ddp_trainers": ddp_blocks.trainers,
     "families": rule_blocks.families,
     "faults": user_blocks.faults,
+    "forecast": ddp_blocks.forecast,
     "headlines": readme_blocks.headlines,
     "imagenet": ddp_blocks.imagenet,
     "launcher_start": cost_blocks.launcher_start,

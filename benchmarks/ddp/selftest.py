@@ -58,10 +58,15 @@ def measure_forecast(link: Link) -> dict:
     return {
         "passed": not any(outcome.exit_codes),
         "duration_s": outcome.command_s,
-        "forecast": float(re.findall(r"takes ([\d.]+) times", report)[0]),
+        "forecast": read_step_s("DDP", report) / read_step_s("lasgd", report),
         "speed_up": ddp_s / time_trainer("lasgd", STEPS, link),
         "report": report,
     }
+
+
+def read_step_s(method: str, report: str) -> float:
+    ((number, unit),) = re.findall(rf"^{method}.*?  ([\d.]+) (m?s) ", report, re.MULTILINE)
+    return float(number) / (1000 if unit == "ms" else 1)
 
 
 def measure_locally(defect: str = "") -> dict:

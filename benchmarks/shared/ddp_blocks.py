@@ -101,8 +101,19 @@ def launcher(results: Mapping[str, Result]) -> str:
 def selftest_output(results: Mapping[str, Result]) -> str:
     """Quotes the forecast that `lasgd selftest` has printed on the slow link."""
     report = results["ddp_selftest"]["figures"]["runs"]["10 Mbit/s"]["report"]
-    (forecast,) = re.findall(r"The link all-reduces.*as DDP\.", report, re.DOTALL)
+    (forecast,) = re.findall(r"The link carries.*Forecast:[^\n]*", report, re.DOTALL)
+    forecast = re.sub(r"(?m)^lasgd: .*\n+", "", forecast)
     return f"```text\n{forecast}\n```\n"
+
+
+def forecast(results: Mapping[str, Result]) -> str:
+    """Tabulates the forecasts of `lasgd selftest --link` beside the speeds of real trainers."""
+    rows = [["trainer", "round trip, ms", "collectives per step", "forecast", "measured"]]
+    for run in results["ddp_forecast"]["figures"]["runs"].values():
+        settings = [f"{run[key]:g}" for key in ("round_trip_ms", "collectives")]
+        speeds = [f"{run[key]:.2f}" for key in ("forecast", "measured")]
+        rows.append([TRAINER_LABELS[run["trainer"]], *settings, *speeds])
+    return table(rows)
 
 
 def selftest_forecast(results: Mapping[str, Result]) -> str:

@@ -8,14 +8,18 @@ import re
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
+import psutil
 import pytest
 import torch.distributed as dist
 
 import planted_defects
 from device_programs import has_gpus
 from lasgd.commands.app import main
+from lasgd.lab.emulation.cluster.spec import Link
+from lasgd.lab.emulation.network_namespaces import namespaces_unavailable_reason
 from lasgd.selftest import supervision
 from lasgd.selftest.reporting import redact
 from planted_defects import DEFECTS, QUICK
@@ -57,20 +61,44 @@ def test_it_passes_under_each_launcher(tmp_path, launcher):
         assert program.wait(planted_defects.TIMEOUT_S) == 0, program.output
     assert "has passed" in (tmp_path / "lasgd-selftest.txt").read_text()
     assert program.output.count(supervision.ONE_MACHINE) == 1
-    assert program.output.count("Measuring the forecast") == 1
+    assert re.findall(r"Measuring the forecast, part (\d)", program.output) == list("1234")
 
 
 @real_run
-def test_it_measures_the_link_that_the_example_script_emulates(tmp_path, monkeypatch):
+@pytest.mark.parametrize("round_trip_ms", [0, 20])
+def test_it_measures_the_link_that_the_example_script_emulates(
+    tmp_path, monkeypatch, round_trip_ms
+):
     if subprocess.run("unshare --map-root-user --net /sbin/tc qdisc", shell=True).returncode:
         pytest.skip("needs iproute2, and the permission to create a network namespace")
+    if round_trip_ms and (reason := namespaces_unavailable_reason([Link(1e6, 1e6, 0.01)])):
+        pytest.skip(reason)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     script = Path(__file__).parents[2] / "examples" / "launch" / "slow_link.sh"
-    with started(script, "10", "lasgd", "selftest", *QUICK, log=tmp_path / "log") as program:
+    link = ["--round-trip", str(round_trip_ms)] * bool(round_trip_ms) + ["10"]
+    with started(script, *link, "lasgd", "selftest", *QUICK, log=tmp_path / "log") as program:
         assert program.wait(planted_defects.TIMEOUT_S) == 0, program.output
     assert supervision.ONE_MACHINE not in program.output
-    (measured, *_) = re.findall(r"all-reduces ([\d.]+) Mbit/s", program.output)
-    assert float(measured) < 15  # a busy machine can only make it slower
+    pattern = r"carries ([\d.]+) Mbit/s, with a round trip of ([\d.]+) ms"
+    mbit, measured_ms = map(float, re.findall(pattern, program.output)[0])
+    assert mbit < 15 and measured_ms >= round_trip_ms  # a busy machine can only make it slower
+    assert "speed of lasgd" in program.output and "Forecast: " in program.output
+
+
+@real_run
+def test_the_report_of_a_killed_test_says_how_far_it_has_come(tmp_path):
+    words = [sys.executable, "-m", "lasgd", "run", "--ranks=2", "-m", "lasgd", "selftest", *QUICK]
+    with started(*words, log=tmp_path / "log") as program:
+        deadline_s = time.perf_counter() + planted_defects.TIMEOUT_S
+        while " 2 of 13: " not in program.output:
+            assert time.perf_counter() < deadline_s, program.output
+            time.sleep(0.05)
+        for process in psutil.Process().children(recursive=True):
+            if "selftest" in " ".join(process.cmdline()):
+                process.kill()
+    report = (tmp_path / "lasgd-selftest.txt").read_text()
+    assert "ok        2 of 13: " in report and supervision.UNFINISHED in report
+    assert "has passed" not in report and "not connected" not in report
 
 
 def marks_of(name: str) -> list:
@@ -114,9 +142,8 @@ def test_different_versions_are_explained_and_reported(tmp_path, monkeypatch):
     for rank in range(2):
         monkeypatch.setenv("RANK", str(rank))
         monkeypatch.setattr(supervision, "__version__", f"0.{rank}.0")
-        own = supervision.Supervisor(0, 0.2, 60.0)
-        out = tmp_path / str(rank)
-        threads.append(threading.Thread(target=lambda own=own, out=out: codes.append(own.run(out))))
+        own = supervision.Supervisor(0, 0.2, 0.0, 60.0, tmp_path / str(rank))
+        threads.append(threading.Thread(target=lambda own=own: codes.append(own.run())))
         threads[-1].start()
     for thread in threads:
         thread.join(120)

@@ -46,7 +46,11 @@ def check_size(device: torch.device, parameters: int) -> None:
 
 
 def wait_forecast(
-    device: torch.device, parameters: int, step_s: float, on_progress: Callable[[], None]
+    device: torch.device,
+    parameters: int,
+    step_s: float,
+    on_progress: Callable[[], None],
+    on_stage: Callable[[str], None],
 ) -> Forecast:
     """Trains with both methods for the same steps. Collective."""
     cluster = current_coordinator().cluster
@@ -65,6 +69,7 @@ def wait_forecast(
         return Training(device, parameters, wrap)
 
     # Without any communication: the step time, and the memory of DDP.
+    on_stage("1 of 4: steps without communication")
     training = create(functools.partial(TorchDDP, init_sync=False))
     with training.model.no_sync():
         time_steps(training, WARM_UP_STEPS)
@@ -75,6 +80,7 @@ def wait_forecast(
     compute_s = max(cluster.wait_gathered("the step time", compute_s, Seconds))
 
     # On a slow link, even a few steps of DDP would take too long.
+    on_stage("2 of 4: the steps of DDP")
     n_bytes = sum(each.nbytes for each in training.network.parameters())
     ddp_s = compute_s / 3 + max(2 * compute_s / 3, cluster.cost.duration_s(n_bytes))
     timed_steps = min(MAX_STEPS // 5, int(TRAINING_S / ddp_s) - WARM_UP_STEPS)
@@ -84,24 +90,29 @@ def wait_forecast(
     del training
 
     # DDP computes what one rank does with the batches of all ranks.
+    on_stage("3 of 4: the loss of DDP")
     steps = min(MAX_STEPS, max(MIN_STEPS, int(TRAINING_S / compute_s)))
     training = create(lambda network: network)
     time_steps(training, steps, is_joint=True)
     ddp = Measurement(ddp_s, *ddp_memory, training.evaluate())
     del training
 
+    on_stage("4 of 4: the steps of lasgd")
     wait_ended()  # the choice must not remember the checks
     training = create(functools.partial(DistributedDataParallel, mode="auto"))
     training.pad(busy, padding_s)
     time_steps(training, steps // 2)  # in which the mode and the wire format settle
     own_s = time_steps(training, steps // 2 + steps % 2)
     coordinator = current_coordinator()
+    hops = 2 * (cluster.ring_size - 1)
     return Forecast(
         parameters=n_bytes // 4,
         steps=steps,
         compute_s=compute_s,
-        latency_s=cluster.cost.latency_s,
-        bytes_per_s=cluster.cost.bytes_per_s,
+        machines=1 if cluster.is_one_machine else len(cluster.nodes),
+        # In lasgd's backend, a small all-reduce is one hop.
+        latency_s=cluster.cost.latency_s / (1 if cluster.relay else hops),
+        bytes_per_s=cluster.cost.bytes_per_s * hops / cluster.ring_size,
         ddp=ddp,
         is_ddp_estimated=timed_steps <= 0,
         lasgd=Measurement(own_s, *_read_memory(device), training.evaluate()),

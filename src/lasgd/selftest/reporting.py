@@ -12,6 +12,7 @@ import torch
 
 from lasgd.errors import escape_controls, format_bytes, format_ranks
 from lasgd.launcher.network.invitation import INVITATION
+from lasgd.selftest.scaling import Scenario, describe_scaling
 from lasgd.system.output import format_duration
 
 RESULTS_FILE = "results.json"
@@ -41,13 +42,18 @@ class Forecast(msgspec.Struct):
     steps: int
     compute_s: float
     """The time of a step without any communication."""
+    machines: int
     latency_s: float
+    """The time of a packet in one direction."""
     bytes_per_s: float
+    """The payload that a machine can send."""
     ddp: Measurement
     is_ddp_estimated: bool
     lasgd: Measurement
     is_averaging: bool
     notes: list[str]
+    collectives: float = 0.0
+    """Those that the user's program calls in a step. The measured steps have none."""
 
 
 class Blame(IntEnum):
@@ -65,7 +71,11 @@ class RankResults(msgspec.Struct):
     device: str = "unknown device"
     finished: dict[str, str] = {}
     """The checks that have ended without a failure, each with any reason why it was skipped."""
+    checks: int = 0
+    """The number of all checks."""
     current: str = "the start"
+    stages: list[str] = []
+    """The parts of the forecast that have begun."""
     forecast: Forecast | None = None
     problem: str = ""
     is_bad_input: bool = False
@@ -74,15 +84,19 @@ class RankResults(msgspec.Struct):
     """The end of the rank's output after a failure, which has the stacks."""
 
 
-def describe_check(name: str, skipped: str) -> str:
-    """Returns the line of a check that has not failed."""
-    return f"skipped  {name}: {skipped}" if skipped else f"ok       {name}"
+def describe_checks(results: RankResults) -> list[str]:
+    """Returns a line for each check that has ended without a failure."""
+    lines = []
+    for number, (name, skipped) in enumerate(results.finished.items(), start=1):
+        check = f"{number:>2} of {results.checks}: {name}"
+        lines.append(f"skipped  {check}: {skipped}" if skipped else f"ok       {check}")
+    return lines
 
 
 def describe_result(ranks: Sequence[RankResults]) -> str:
     """Returns the forecast, the failures and the verdict."""
     paragraphs = []
-    if forecast := ranks[0].forecast:
+    if forecast := _find_first(ranks).forecast:
         paragraphs += _describe_forecast(forecast)
     if len({each.versions.get("torch") for each in ranks if each.versions}) > 1:
         paragraphs.append(
@@ -100,11 +114,16 @@ def describe_result(ranks: Sequence[RankResults]) -> str:
     return "\n\n".join([*paragraphs, "\n".join(lines) or "The self-test has passed."])
 
 
+def _find_first(ranks: Sequence[RankResults]) -> RankResults:
+    """Returns the first rank that has reported. Until the end, a machine knows only its own."""
+    return next((each for each in ranks if each.versions), ranks[0])
+
+
 def _describe_forecast(forecast: Forecast) -> list[str]:
     link = (
-        f"The link all-reduces {8e-6 * forecast.bytes_per_s:,.1f} Mbit/s, with a latency of "
-        f"{format_duration(forecast.latency_s)}. The model has {forecast.parameters:,} parameters, "
-        f"and a step takes {format_duration(forecast.compute_s)} without communication."
+        f"The link carries {8e-6 * forecast.bytes_per_s:,.1f} Mbit/s, with a round trip of "
+        f"{format_duration(2 * forecast.latency_s)}. The model has {forecast.parameters:,} "
+        f"parameters, and a step takes {format_duration(forecast.compute_s)} without communication."
     )
     row = "{:<26}{:>14}{:>12}{:>13}{:>22}".format
     loss_title = f"loss after {forecast.steps} steps"
@@ -117,23 +136,31 @@ def _describe_forecast(forecast: Forecast) -> list[str]:
         memory = on_device, format_bytes(each.host_bytes)
         table.append(row(name, format_duration(each.step_s), *memory, loss))
 
-    speed_up = forecast.ddp.step_s / forecast.lasgd.step_s
-    verdict = f"Forecast: lasgd takes {speed_up:.2f} times as many steps per second as DDP."
-    if not forecast.is_averaging:
-        verdict += " It would stay exact here, so it would not help."
-    return [link, "\n".join(table), "\n".join([verdict, *(f"lasgd: {n}" for n in forecast.notes)])]
+    paragraphs = [link, "\n".join(table), "\n".join(f"lasgd: {each}" for each in forecast.notes)]
+    if forecast.machines > 1:  # or no link has been measured
+        scenario = Scenario(
+            4 * forecast.parameters,
+            forecast.compute_s,
+            forecast.bytes_per_s,
+            forecast.latency_s,
+            forecast.collectives,
+            # If lasgd has stayed exact, averaged steps would be no faster than these.
+            rounds_s=max(0.0, forecast.lasgd.step_s - forecast.compute_s),
+        )
+        paragraphs.append(describe_scaling(scenario))
+    return list(filter(None, paragraphs))
 
 
 def describe_report(ranks: Sequence[RankResults]) -> str:
     """Returns the whole report."""
     machines: dict[str, list[int]] = {}
     for rank, each in enumerate(ranks):
-        versions = [f"{name} {version}" for name, version in each.versions.items()]
-        machines.setdefault(", ".join([*versions, each.device]), []).append(rank)
+        if versions := [f"{name} {version}" for name, version in each.versions.items()]:
+            machines.setdefault(", ".join([*versions, each.device]), []).append(rank)
     paragraphs = [
         "Report of lasgd selftest",
         "\n".join(f"{format_ranks(where)}: {what}" for what, where in machines.items()),
-        "\n".join(describe_check(*check) for check in ranks[0].finished.items()),
+        "\n".join(describe_checks(_find_first(ranks))),
         describe_result(ranks),
     ]
     for rank, each in enumerate(ranks):

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 import msgspec
 import torch
 import torch.distributed as dist
+from msgspec.structs import replace
 
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.processes.child import ChildProcess, describe_exit, wait_stopped
@@ -55,14 +56,15 @@ SLURM_VARIABLES = {
 CPU_PARAMETERS = 1_000_000
 GPU_PARAMETERS = 100_000_000
 
+UNFINISHED = "the self-test is still running, or was killed here"
 STOPPED = "it was stopped, because another rank has failed"
 ONE_RANK = (
     "the self-test needs at least two ranks. Start it like a DDP program, as in `lasgd run "
     "--machines 2 -- lasgd selftest` or `torchrun --nnodes 2 ... -m lasgd selftest`"
 )
 ONE_MACHINE = (
-    "All ranks are on one machine, where lasgd is exact DDP, so the forecast will show no gain. "
-    "To emulate a slow link here, use examples/launch/slow_link.sh."
+    "All ranks are on one machine, where lasgd is exact DDP, so there will be no forecast. To get "
+    "one here, use `lasgd selftest --link`, or examples/launch/slow_link.sh."
 )
 
 
@@ -80,7 +82,9 @@ class Introduction(msgspec.Struct):
 class Supervisor:
     """Runs the self-test of one rank."""
 
-    def __init__(self, parameters: int, step_s: float, timeout_s: float):
+    def __init__(
+        self, parameters: int, step_s: float, collectives: float, timeout_s: float, out: Path
+    ):
         """0 `parameters` mean the default. A worker hangs if it is silent for `timeout_s`."""
         for name, slurm_name in SLURM_VARIABLES.items():
             if slurm_name in os.environ:
@@ -89,7 +93,9 @@ class Supervisor:
         self._world_size = int(os.environ.get("WORLD_SIZE", 1))
         self._is_speaker = os.environ.get("LOCAL_RANK", "0") == "0"
         self._options = parameters, step_s
+        self._collectives = collectives
         self._timeout_s = timeout_s
+        self._out = out
         self._versions = {
             "lasgd": f"{__version__} (protocol {PROTOCOL_VERSION})",
             "torch": str(torch.__version__),
@@ -100,17 +106,17 @@ class Supervisor:
         with contextlib.suppress(OSError, KeyError):  # a container's user may have no name
             self._names.append(getpass.getuser())
         self._results = RankResults()
-        self._printed = 0  # the number of checks
+        self._printed: list[str] = []  # the lines of the progress
         self._store: Any = None
         self._is_interrupted = False
 
-    def run(self, out: Path) -> int:
-        """Runs all checks, writes the report to `out`, and returns the exit code."""
+    def run(self) -> int:
+        """Runs all checks, writes the report, and returns the exit code."""
         # Connecting cannot be interrupted, so Ctrl-C kills this process meanwhile.
-        waiting = RankResults(self._versions, problem="it has not connected to the other ranks")
-        self._write(out, [RankResults()] * self._rank + [waiting])
+        self._write_unfinished("it has not connected to the other ranks")
         try:
             arguments = _choose_arguments(self._wait_introduced())
+            self._write_unfinished(UNFINISHED)
             if self._is_speaker and int(os.environ["LOCAL_WORLD_SIZE"]) == self._world_size:
                 print_line(ONE_MACHINE)
             with signal_handler(self._interrupt, [signal.SIGINT, signal.SIGTERM]):
@@ -127,10 +133,10 @@ class Supervisor:
             silent = RankResults(current="its report", problem="it has not answered")
             rows = self._wait_gathered("results", self._results, self._answer_s)
             ranks = [each or silent for each in rows]
-            self._write(out, ranks)
+            self._write(ranks)
             if self._is_speaker:
                 print_line(f"\n{reporting.describe_result(ranks)}")
-                print_line(f"The report is in {out}. It has no secret, user name or address.")
+                print_line(f"The report is in {self._out}. It has no secret, user name or address.")
             self._wait_gathered("written", True, GRACE_S)  # the store may end with rank 0
         if any(each.is_bad_input for each in ranks):
             return 2
@@ -143,9 +149,15 @@ class Supervisor:
         # After a success here, another rank may still hang at its exit.
         return ANSWER_S if self._results.problem else ANSWER_S + self._timeout_s
 
-    def _write(self, out: Path, ranks: list[RankResults]) -> None:
+    def _write(self, ranks: list[RankResults]) -> None:
         if self._is_speaker:
-            out.write_text(reporting.describe_report(ranks), encoding="utf-8")
+            self._out.write_text(reporting.describe_report(ranks), encoding="utf-8")
+
+    def _write_unfinished(self, problem: str) -> None:
+        """Writes a report that stays true if this process is killed."""
+        problem = self._redact(self._results.problem) or problem
+        own = replace(self._results, versions=self._versions, problem=problem)
+        self._write([RankResults()] * self._rank + [own])
 
     def _interrupt(self, *_: Any) -> None:
         self._is_interrupted = True
@@ -221,7 +233,7 @@ class Supervisor:
             self._results.output = output[-MAX_OUTPUT_CHARACTERS:]
         else:
             self._results.finished[reporting.EXIT_CHECK] = ""
-            self._print_checks()
+            self._print_progress()
 
     def _wait_ended(self, worker: ChildProcess, folder: Path) -> str:
         """Waits until the worker has exited or must be stopped. Returns the problem, if any."""
@@ -254,20 +266,22 @@ class Supervisor:
             return 1
 
     def _read_results(self, folder: Path) -> None:
-        previous = self._results.current
+        previous = self._results
         with contextlib.suppress(OSError):  # the worker is still starting
             content = (folder / reporting.RESULTS_FILE).read_bytes()
             self._results = msgspec.json.decode(content, type=RankResults)
-        self._print_checks()
-        is_new = self._results.current != previous
-        if self._is_speaker and is_new and self._results.current == reporting.FORECAST_CHECK:
-            print_line("Measuring the forecast, which takes up to three minutes.")
+        if self._results.forecast:
+            self._results.forecast.collectives = self._collectives
+        if self._results != previous:
+            self._write_unfinished(UNFINISHED)
+            self._print_progress()
 
-    def _print_checks(self) -> None:
-        checks = list(self._results.finished.items())
-        for check in checks[self._printed :] if self._is_speaker else []:
-            print_line(reporting.describe_check(*check))
-        self._printed = len(checks)
+    def _print_progress(self) -> None:
+        stages = [f"Measuring the forecast, part {each}." for each in self._results.stages]
+        for line in reporting.describe_checks(self._results) + stages:
+            if self._is_speaker and line not in self._printed:
+                self._printed.append(line)
+                print_line(line)
 
 
 def _choose_arguments(ranks: list[Introduction]) -> list[str]:

@@ -54,6 +54,7 @@ class Worker:
         self.begin("the process group")
         dist.init_process_group(backend)
         checks = Checks(device, backend == "gloo", self._on_progress)
+        self.results.checks = len(checks.by_name) + 1  # and the exit
         for name, check in checks.by_name.items():
             self.begin(name)
             self.results.finished[name] = check() or ""
@@ -61,11 +62,17 @@ class Worker:
         self.begin(FORECAST_CHECK)
         for name in ("LASGD_WIRE", "LASGD_AVERAGES_ON"):  # which the checks have set
             os.environ[name] = variables.get(name, "")
-        self.results.forecast = wait_forecast(device, parameters, step_s, self._on_progress)
+        self.results.forecast = wait_forecast(
+            device, parameters, step_s, self._on_progress, self._begin_stage
+        )
 
         self.begin(EXIT_CHECK)
         self._training = checks.begin_long_round()
         torch.save(self._training.network.state_dict(), self._folder / "model.pt")
+
+    def _begin_stage(self, stage: str) -> None:
+        self.results.stages.append(stage)
+        self.begin(FORECAST_CHECK)
 
     def begin(self, name: str) -> None:
         """Saves the results so far, and the name of the check that begins."""

@@ -1,0 +1,92 @@
+"""Compares the forecast of `lasgd selftest --link` with three public trainers. Needs root.
+
+Each trainer takes its steps on one host, and then with the same batch per host under `lasgd run` on
+two, at D = 10. No step is padded. The forecast gets the size, the step time on one host, the link,
+and the number of collectives that the run has printed. Both are batches per second relative to one
+host, without the statistical efficiency. public_trainers.py says how to set up the folder WORK.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from ddp.hosts import UNLIMITED, link_for, run_on_hosts
+from ddp.public_trainers import COMMITS, TRAINERS, Trainer
+from lasgd.lab.emulation.cluster.spec import Link
+from shared.reporting import Bar, make_parser, run_card
+from shared.stored_runs import Runs, StoredRuns, add_options
+
+NAME = "ddp_forecast"
+ROUND_TRIPS_MS = {"lightning": 0, "diffusers": 0, "trl": 80}
+STEPS = 60
+DELAY = 10
+MAX_ERROR = 0.25
+
+
+def time_steps(trainer: Trainer, link: Link, hosts: int) -> tuple[float, list[str]]:
+    """Returns the seconds per step, and lasgd's lines."""
+    command = trainer.command(trainer.rates[1], seed=0, ranks=2, is_half=False)
+    variables = trainer.variables | {"MAX_STEPS": str(STEPS)}
+    method = "run" if hosts > 1 else "unpatched"
+    with tempfile.TemporaryDirectory() as folder:
+        timing = run_on_hosts(method, command, Path(folder), link, (hosts, 1), variables).timing()
+    return timing["training_s"] / timing["steps"], timing["messages"]
+
+
+def measure(name: str, work: Path) -> dict:
+    trainer = TRAINERS[name](work)
+    if not trainer.assets.exists():
+        trainer.assets.mkdir(parents=True)
+        trainer.prepare()
+    round_trip_ms = ROUND_TRIPS_MS[name]
+    alone_s, _ = time_steps(trainer, UNLIMITED, hosts=1)
+    link = replace(link_for(DELAY, alone_s, trainer.trained_bytes), latency_s=round_trip_ms / 2000)
+    step_s, messages = time_steps(trainer, link, hosts=2)
+    (collectives,) = re.findall(r"own collectives \(([\d.]+) per step", "\n".join(messages))
+
+    options = (
+        f"--parameters={trainer.trained_bytes // 4} --step-time={alone_s:.4f} "
+        f"--link={link.up_bytes_per_s / 125:.0f}kbit --round-trip={round_trip_ms}ms "
+        f"--collectives={collectives}"
+    )
+    command = [sys.executable, "-m", "lasgd", "selftest", *options.split()]
+    table = subprocess.check_output(command, text=True)
+    speed, efficiency = re.findall(r"(?m)^ +2 +\S+ +(\S+) +\S+ m?s +(\S+)", table)[0]
+    return {
+        "trainer": name,
+        "round_trip_ms": round_trip_ms,
+        "collectives": float(collectives),
+        "forecast": float(speed) / float(efficiency),
+        "measured": 2 * alone_s / step_s,
+        "messages": messages,
+    }
+
+
+def bars(runs: Runs) -> Iterator[Bar]:
+    for name, run in runs.items():
+        error = abs(run["forecast"] / run["measured"] - 1)
+        yield Bar(f"{name}: error of the forecast", error, at_most=MAX_ERROR)
+
+
+def main() -> int:
+    parser = make_parser(NAME, __doc__)
+    add_options(parser)
+    parser.add_argument("work", type=Path)
+    arguments = parser.parse_args()
+    stored = StoredRuns(NAME, arguments, run_card({"commits": COMMITS, "steps": STEPS}, [0]), bars)
+    work = arguments.work.resolve()
+    stored.measure({name: partial(measure, name, work) for name in ROUND_TRIPS_MS})
+    return stored.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
