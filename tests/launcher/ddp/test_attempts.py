@@ -51,7 +51,16 @@ class Run:
     def remember(self, outcome, has_saved=True, machines=2):
         """Adds a start to the history that the agents bring."""
         start = Start(
-            machines, 2, 9, 1.0, 1.0, 0.5, has_saved, outcome.cause, outcome.exit_code, ""
+            machines,
+            2,
+            9,
+            1.0,
+            1.0,
+            0.5,
+            has_saved,
+            outcome.cause,
+            outcome.exit_code,
+            outcome.message,
         )
         self.history = self.history.add(start)
 
@@ -145,6 +154,16 @@ def test_a_peer_error_is_the_programs_failure_if_all_machines_still_answer(answe
         run.report(agent, error, is_peer_error=True)
     run.now_s = ROOT_CAUSE_S + 1
     assert run.report(0, error, is_peer_error=True).cause == cause
+
+
+@pytest.mark.parametrize(("ranks", "restarts"), [((1, 1, 1), False), ((1, 2, 1), True)])
+def test_kills_are_one_failure_that_repeats_only_if_they_hit_the_same_rank(ranks, restarts):
+    run = Run(restarts=9)
+    *earlier, last = (Outcome(137, f"rank {rank} was killed", restarts=True) for rank in ranks)
+    for outcome in earlier:
+        run.remember(outcome, has_saved=False)
+    run.start(0, 1)
+    assert run.report(1, last).restarts == restarts
 
 
 @pytest.mark.parametrize("has_succeeded", [False, True])

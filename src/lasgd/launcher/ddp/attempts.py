@@ -355,7 +355,8 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
 
 
 def _is_stuck(attempt: _Attempt, outcome: Outcome) -> bool:
-    return not attempt.saved and attempt.history.count_repeats(outcome.exit_code) + 1 >= MAX_REPEATS
+    repeats = attempt.history.count_repeats(outcome.exit_code, outcome.message)
+    return not attempt.saved and repeats + 1 >= MAX_REPEATS
 
 
 def _longest_history(offers: dict[str, Offer]) -> Offer:

@@ -16,6 +16,8 @@ from lasgd.system.output import format_duration
 
 MAX_LISTED_STARTS = 20
 MAX_CAUSE_CHARACTERS = 200
+KILLED = 137
+"""The exit code after SIGKILL."""
 
 Cause = Literal["program", "machine", "notice", "arrival", "signal"]
 """What has ended a start: the exit of a rank, a lost machine, a machine that leaves, one that
@@ -82,11 +84,14 @@ class History(NamedTuple):
             self.first_ranks or start.ranks,
         )
 
-    def count_repeats(self, exit_code: int) -> int:
-        """Returns how many of the latest starts have failed with this code and no checkpoint."""
+    def count_repeats(self, exit_code: int, message: str) -> int:
+        """Returns how many of the latest starts have failed in this way, with no checkpoint."""
         repeats = 0
         for start in reversed(self.starts):
             if (start.cause, start.exit_code, start.has_saved) != ("program", exit_code, False):
+                break
+            # Any rank may be the first to report an error, but a kill comes from its own machine.
+            if exit_code == KILLED and start.message != message[:MAX_CAUSE_CHARACTERS]:
                 break
             repeats += 1
         return repeats
