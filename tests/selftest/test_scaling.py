@@ -55,6 +55,12 @@ def test_it_says_plainly_whether_one_machine_is_as_good(forecast):
     assert "One machine is as good: even 8" in forecast(*link, "--collectives=200")
 
 
+def test_a_link_far_beyond_what_was_measured_gets_no_promise(forecast):
+    assert "must last far longer than the 2.0 min" in forecast("--link=100Mbit")
+    (line,) = forecast("--link=1Mbit").splitlines()
+    assert line.startswith("Forecast: count on one machine only")
+
+
 @pytest.mark.parametrize("link", ["100 Mbit/s", "100Mbps", "0.1gbit", "100Mb/s", "100 MBit\r"])
 def test_a_link_may_be_written_as_people_write_it(forecast, link):
     typed = forecast(f"--link={link}", "--round-trip=80 ms")

@@ -59,7 +59,9 @@ def selftest(
         with_unit = re.sub(r"(?<=[\d.])$", "s", step_time.strip())
         step_s = _parse("--step-time", with_unit, DURATION, "0.5 or 80ms", step_time)
     if not 0 <= collectives <= MAX_COLLECTIVES:
-        raise ConfigurationError(f"--collectives should be such as 0 or 33, got {collectives:g}")
+        raise ConfigurationError(
+            f"--collectives should be a count, such as 33, got {collectives:g}"
+        )
 
     if link is not None or round_trip is not None:
         if link is None or parameters is None or step_time is None:

@@ -23,6 +23,8 @@ MACHINES = (2, 4, 8)
 CENSUS_DELAYS = (1, 10, 100)
 CENSUS_EFFICIENCY = {2: (1.0, 1.0, 0.97), 8: (0.94, 0.89, 0.77)}
 """The mean of the census by machines and by D, but at most 1 (docs/results/census.md)."""
+MAX_DELAY = 1000
+"""The census is extrapolated no further than to this D."""
 BUCKET_BYTES = 25 * 2**20
 """DDP's last bucket is ready only when the backward pass has ended."""
 PAYLOAD_SHARE = 0.95
@@ -95,6 +97,13 @@ def read_efficiency(machines: int, delay_steps: float) -> float:
 
 def describe_scaling(scenario: Scenario) -> str:
     """Returns the table of the forecast, and its verdict."""
+    once_s = scenario.all_reduce_s(scenario.model_bytes, 2)
+    if once_s > MAX_DELAY * scenario.compute_s:
+        return (
+            f"Forecast: count on one machine only. The link takes {format_duration(once_s)} to "
+            f"carry the model once, and averaging has not been measured where that is over "
+            f"{MAX_DELAY:,} steps. Accumulate gradients, or train fewer parameters, as LoRA does."
+        )
     predictions = list(map(scenario.predict, MACHINES))
     alone = Prediction(1, 1.0, 1.0, scenario.compute_s, 1.0)
     row = "{:>8}{:>14}{:>16}{:>15}{:>12}{:>8}".format
@@ -109,8 +118,11 @@ def describe_scaling(scenario: Scenario) -> str:
         "relative to one machine. The efficiency is what a step is worth beside one of DDP, in "
         "the mean of twenty small tasks. Yours may be a quarter lower."
     )
-    if scenario.all_reduce_s(scenario.model_bytes, 2) > CENSUS_DELAYS[-1] * scenario.compute_s:
-        legend += " For a link as slow as this one, it is extrapolated."
+    if once_s > CENSUS_DELAYS[-1] * scenario.compute_s:
+        legend += (
+            " For a link as slow as this one, it is extrapolated. The training must last far "
+            f"longer than the {format_duration(once_s)} in which the link carries the model once."
+        )
     return "\n\n".join(["\n".join(table), legend, _describe_verdict(scenario, predictions)])
 
 
