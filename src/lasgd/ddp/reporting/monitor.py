@@ -27,7 +27,8 @@ MAX_OVERHEAD = 0.2
 REMEDIES = {
     "rounds": "Accumulate gradients, so that a step does more work",
     "pauses": "Evaluate and save less often",
-    "slower ranks": "The machine of rank {slowest} is the slowest. Replace it, or train without it",
+    "slower ranks": "The machine of rank {slowest} is the slowest. If it evaluates or saves alone, "
+    "do that less often, and otherwise replace it",
     "collectives": "Each of those waits for the network. Log less often, turn off metrics that are "
     "gathered in every step, or use machines that are closer together",
 }
