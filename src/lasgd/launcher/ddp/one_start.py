@@ -126,14 +126,15 @@ class OneStart:
         if workers and workers.complete_at and progress.saved >= progress.latest - 1:
             saved = progress.latest  # the program has answered the signal with a save
         training_s = self.ended_s - first_step_s
-        unsaved = max(0.0, 1 - saved / max(1, progress.latest)) if outcome.restarts else 0.0
+        stepping_s = ((workers and workers.last_step_s) or self.ended_s) - first_step_s
+        kept_s = stepping_s * min(1.0, saved / max(1, progress.latest))
         return Start(
             machines=len(self.assignment.ranks),
             ranks=sum(self.assignment.ranks.values()),
             steps=max(rank.steps for rank in progress.ranks),
             startup_s=max(0.0, first_step_s - previous_end_s),
             training_s=training_s,
-            unsaved_s=training_s * unsaved,
+            unsaved_s=max(0.0, training_s - kept_s) if outcome.restarts else 0.0,
             has_saved=saved > 0,
             cause=outcome.cause,
             exit_code=outcome.exit_code,

@@ -91,6 +91,7 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         super().__init__(heartbeat, host.invitation.secret, rules, stack)
         self.first_step_s: float | None = None
         """When the local ranks have taken their first step."""
+        self.last_step_s: float | None = None
         self.complete_at: int | None = None
         """After `wait_outcome`, the position at which the ranks have left complete files, if any.
         It is 0 if the program has finished."""
@@ -244,6 +245,8 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         saved = self._read_saved() if self._read_saved else progress.saved
         positions = Positions(progress.latest, progress.settled, saved)
         heartbeat = self._heartbeat
+        if positions.latest != heartbeat.report.positions.latest:
+            self.last_step_s = now_s
         if positions != heartbeat.report.positions:
             heartbeat.update(positions=positions)
             is_due = heartbeat.status.admits and now_s - self._reported_s > ADMISSION_INTERVAL_S

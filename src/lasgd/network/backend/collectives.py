@@ -34,6 +34,8 @@ POLL_INTERVAL_S = 0.5
 LAUNCHER_LEAD_S = 5.0
 """How much longer than its launcher a rank waits for a silent peer. The launcher should report the
 failure first, because it knows the cause."""
+EXIT_LEAD_S = 2.0
+"""The same for a peer that has exited. If its launcher has died too, a restart waits for this."""
 
 
 class Members(NamedTuple):
@@ -157,10 +159,10 @@ class Operation:
             has_ended = self._has_ended(name)
             link = members.messenger.link(name)
             waited_s = time.perf_counter() - begin_s
-            limit_s = members.launch.timeout_s or members.timeout_s
+            limit_s = (members.launch.timeout_s or members.timeout_s) + LAUNCHER_LEAD_S
             if link.has_exited:
-                limit_s = 0.0
-            if min(waited_s, link.silent_s) > limit_s + LAUNCHER_LEAD_S:
+                limit_s = EXIT_LEAD_S
+            if min(waited_s, link.silent_s) > limit_s:
                 raise self._error(peer, "was killed, or does not respond. See its output")
             if min(waited_s, link.stalled_s) > members.timeout_s:
                 problem = f"has not called it within the group's timeout of {members.timeout_s:g} s"
