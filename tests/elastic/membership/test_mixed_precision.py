@@ -75,7 +75,11 @@ def loss(model: nn.Module) -> float:
 
 @pytest.mark.parametrize("wire", ["fp32", "int8", "sparse"])
 @pytest.mark.parametrize("dtypes", [(FP32, BF16, FP16), (BF16, FP32, FP32)], ids=str)
-def test_every_rank_ends_with_the_same_average_rounded_to_its_own_dtype(dtypes, wire, equal_speeds):
+def test_every_rank_ends_with_the_same_average_rounded_to_its_own_dtype(
+    dtypes, wire, equal_speeds, monkeypatch
+):
+    # A busy machine looks like a slow link, whose last sparse mean would replace the average.
+    monkeypatch.setattr("lasgd.elastic.progress.shared_state.is_too_slow", lambda *_: False)
     results = raise_any(launch(dtypes, wire=wire))
     exact, _ = results[dtypes.index(FP32)]
     for model, _ in results:
