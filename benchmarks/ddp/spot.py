@@ -235,6 +235,9 @@ def bars(runs: Runs) -> Iterator[Bar]:
         yield Bar(f"violations in {len(schedules)} schedules", violations, at_most=0)
     if "speed" in runs:
         yield Bar("speed while a checkpoint travels", runs["speed"]["speed"], at_least=0.9)
+    for name, run in runs.items():
+        if "loaded" in run:
+            yield Bar(f"{name}: the step of the restart, after 350", run["loaded"], at_least=200)
     if {"2 GB", "20 MB"} <= runs.keys():
         growth = runs["2 GB"]["peak_mb"] - runs["20 MB"]["peak_mb"]
         yield Bar("further memory for files of 1 GB", growth, at_most=100, unit=" MB")

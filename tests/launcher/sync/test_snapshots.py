@@ -72,9 +72,7 @@ def test_a_save_in_the_background_is_complete_only_when_its_thread_rests(machine
     assert machine.copied == {"model": 10 * CHECKPOINT}
 
 
-def test_a_large_folder_is_scanned_rarely_but_a_change_in_it_is_confirmed_soon(
-    machine, monkeypatch
-):
+def test_a_large_folder_is_scanned_often_after_a_change_and_rarely_at_rest(machine, monkeypatch):
     scan = machine.inventory.scan
 
     def slow_scan():
@@ -82,13 +80,12 @@ def test_a_large_folder_is_scanned_rarely_but_a_change_in_it_is_confirmed_soon(
         return scan()
 
     monkeypatch.setattr(machine.inventory, "scan", slow_scan)
-    waits_s = []
-    for number in range(6):
-        if number >= 2:
-            (machine.root / f"model-{number}").write_bytes(CHECKPOINT)
-        machine.step()
-        waits_s.append(machine.watcher.next_poll_s)
-    assert waits_s == [10.0, 10.0, 0.1, 10.0, 0.1, 10.0]
+    machine.now_s += 100
+    machine.step()
+    assert machine.watcher.next_poll_s == 10
+    machine.write("model", CHECKPOINT)
+    machine.step()
+    assert machine.watcher.next_poll_s == 1
 
 
 def test_a_thread_that_never_rests_only_delays_the_copy(machine):

@@ -23,7 +23,8 @@ from lasgd.network.messaging.protocol import Count
 
 SCAN_INTERVAL_S = 0.1
 SCAN_SHARE = 0.1
-"""The share of one core for the scans of a large folder, and as much again to confirm changes."""
+"""The share of one core for the scans of a large folder that has been at rest for long."""
+SCANS_PER_REST = 4
 QUIET_S = 30.0
 """Background work that has not changed a file for this long is not saving."""
 LOG_INTERVAL_S = 60.0
@@ -85,7 +86,7 @@ class FolderWatcher:
         self._has_longer_logs = False
         self._changed = 0  # a position by which the latest pending change was made
         self._earliest = self._settled = 0  # before the previous scan
-        self._active_s = self._copied_s = now_s()
+        self._active_s = self._copied_s = self._changed_s = now_s()
 
     @property
     def uncopied_s(self) -> float:
@@ -117,9 +118,10 @@ class FolderWatcher:
         elif not self._pending:
             self.span = Span(self.span.first, max(self.span.last, settled))
 
-        # A change needs a second scan. After a long wait, that would find the next checkpoint.
-        confirms_soon = self._pending and self.next_poll_s > SCAN_INTERVAL_S
-        self.next_poll_s = max(SCAN_INTERVAL_S, 0.0 if confirms_soon else scan_s / SCAN_SHARE)
+        # All machines must see the same rest between two checkpoints, which takes several scans.
+        rest_s = self._now_s() - self._changed_s
+        wait_s = min(scan_s / SCAN_SHARE, rest_s / SCANS_PER_REST)
+        self.next_poll_s = max(SCAN_INTERVAL_S, scan_s, wait_s)
 
     def take_last(self, position: int, on_block: Callable[[], None]) -> None:
         """Takes a snapshot after all ranks have exited in order. Raises OSError and LasgdError."""
@@ -159,6 +161,7 @@ class FolderWatcher:
     def _add_change(self, path: str, position: int) -> None:
         self._pending.add(path)
         self._changed = max(self._changed, position)
+        self._changed_s = self._now_s()
 
     def _follow(self, path: str, old: Stat | None, new: Stat, position: int) -> _Activity:
         """Updates the activity of a path that has changed."""
