@@ -28,6 +28,8 @@ from shared.stored_runs import Runs, StoredRuns, add_options
 NAME = "ddp_forecast"
 ROUND_TRIPS_MS = {"lightning": 0, "diffusers": 0, "trl": 80}
 STEPS = 60
+SKIPPED_STEPS = 10
+"""The forecast is for a long run. The first two steps are exact, and take as long as twenty."""
 DELAY = 10
 MAX_ERROR = 0.25
 
@@ -35,7 +37,7 @@ MAX_ERROR = 0.25
 def time_steps(trainer: Trainer, link: Link, hosts: int) -> tuple[float, list[str]]:
     """Returns the seconds per step, and lasgd's lines."""
     command = trainer.command(trainer.rates[1], seed=0, ranks=2, is_half=False)
-    variables = trainer.variables | {"MAX_STEPS": str(STEPS)}
+    variables = trainer.variables | {"MAX_STEPS": str(STEPS), "SKIPPED_STEPS": str(SKIPPED_STEPS)}
     method = "run" if hosts > 1 else "unpatched"
     with tempfile.TemporaryDirectory() as folder:
         timing = run_on_hosts(method, command, Path(folder), link, (hosts, 1), variables).timing()

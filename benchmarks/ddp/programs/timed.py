@@ -6,6 +6,7 @@
 METHOD is ddp, lasgd, fp16, powersgd:RANK or post-local:PERIOD. With unpatched, or run (for
 `lasgd run`), it changes nothing. The time runs from the first forward pass that records gradients
 to the last optimizer step. PADDING_S adds a sleep to every step, and MAX_STEPS ends the program.
+With SKIPPED_STEPS, the time begins after so many steps.
 TORCH_SEED seeds a program that does not seed itself, differently on each rank.
 """
 
@@ -75,6 +76,7 @@ def count_step(*_):
 
 @atexit.register
 def print_time():
+    del times_s[: int(os.environ.get("SKIPPED_STEPS", 0))]
     if times_s:
         print(f"\nSTEPS {len(times_s) - 1} in {times_s[-1] - times_s[0]:.3f} s", flush=True)
 
