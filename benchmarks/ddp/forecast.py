@@ -4,6 +4,9 @@ Each trainer takes its steps on one host, and then with the same batch per host 
 two, at D = 10. No step is padded. The forecast gets the size, the step time on one host, the link,
 and the number of collectives that the run has printed. Both are batches per second relative to one
 host, without the statistical efficiency. public_trainers.py says how to set up the folder WORK.
+
+Emulated hosts share a processor, and slow each other as real ones do not. So the step on one host
+is timed while a second, unconnected host runs the same program.
 """
 
 from __future__ import annotations
@@ -13,9 +16,11 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from statistics import fmean
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -50,7 +55,9 @@ def measure(name: str, work: Path) -> dict:
         trainer.assets.mkdir(parents=True)
         trainer.prepare()
     round_trip_ms = ROUND_TRIPS_MS[name]
-    alone_s, _ = time_steps(trainer, UNLIMITED, hosts=1)
+    with ThreadPoolExecutor(2) as pool:
+        both = [pool.submit(time_steps, trainer, UNLIMITED, hosts=1) for _ in range(2)]
+    alone_s = fmean(each.result()[0] for each in both)
     link = replace(link_for(DELAY, alone_s, trainer.trained_bytes), latency_s=round_trip_ms / 2000)
     step_s, messages = time_steps(trainer, link, hosts=2)
     (collectives,) = re.findall(r"own collectives \(([\d.]+) per step", "\n".join(messages))
