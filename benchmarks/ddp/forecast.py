@@ -11,6 +11,7 @@ is timed while a second, unconnected host runs the same program.
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -49,6 +50,11 @@ def time_steps(trainer: Trainer, link: Link, hosts: int) -> tuple[float, list[st
     return timing["training_s"] / timing["steps"], timing["messages"]
 
 
+def time_alone(trainer: Trainer, core: int) -> float:
+    os.sched_setaffinity(0, {core})  # of this thread, whose first core the host gets
+    return time_steps(trainer, UNLIMITED, hosts=1)[0]
+
+
 def measure(name: str, work: Path) -> dict:
     trainer = TRAINERS[name](work)
     if not trainer.assets.exists():
@@ -56,8 +62,8 @@ def measure(name: str, work: Path) -> dict:
         trainer.prepare()
     round_trip_ms = ROUND_TRIPS_MS[name]
     with ThreadPoolExecutor(2) as pool:
-        both = [pool.submit(time_steps, trainer, UNLIMITED, hosts=1) for _ in range(2)]
-    alone_s = fmean(each.result()[0] for each in both)
+        cores = sorted(os.sched_getaffinity(0))[:2]
+        alone_s = fmean(pool.map(partial(time_alone, trainer), cores))
     link = replace(link_for(DELAY, alone_s, trainer.trained_bytes), latency_s=round_trip_ms / 2000)
     step_s, messages = time_steps(trainer, link, hosts=2)
     (collectives,) = re.findall(r"own collectives \(([\d.]+) per step", "\n".join(messages))
