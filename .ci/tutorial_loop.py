@@ -6,8 +6,6 @@
 lasgd.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

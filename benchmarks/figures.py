@@ -4,8 +4,6 @@ python benchmarks/figures.py             all figures
 python benchmarks/figures.py imagenet    one figure, by name
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Callable, Mapping, Sequence

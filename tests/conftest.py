@@ -1,7 +1,5 @@
 """What every test may take for granted of the process that it runs in."""
 
-from __future__ import annotations
-
 import gc
 import os
 import random

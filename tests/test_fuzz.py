@@ -1,7 +1,5 @@
 """Replays the inputs of the fuzz targets, which needs no atheris, and runs the fuzzer briefly."""
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """Imports run one way, the library stands alone, and importing it starts nothing."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -2,8 +2,6 @@
 a peer or file.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

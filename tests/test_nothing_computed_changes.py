@@ -9,8 +9,6 @@ with
 and its commit says which numbers changed, and why.
 """
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Only `system` depends on the operating system."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The simulated device works like a real one, and each of its checks has a control."""
 
-from __future__ import annotations
-
 import copy
 import io
 import math

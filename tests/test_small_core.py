@@ -2,8 +2,6 @@
 what to install.
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -3,8 +3,6 @@
 Running this file as a script rewrites wire_format.txt.
 """
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import hashlib

@@ -21,7 +21,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make test-gpu
       - if: ${{ !cancelled() }}
         run: .venv/bin/lasgd run --ranks 2 -- .venv/bin/lasgd selftest

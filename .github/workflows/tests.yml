@@ -20,7 +20,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # The script installs two environments, each with the CUDA build of PyTorch and its libraries.
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
@@ -33,7 +33,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        torch: ["torch==2.7.*", "torch"]
+        torch: ["torch==2.10.*", "torch"]
     runs-on: ubuntu-latest
     timeout-minutes: 45
     env:
@@ -44,7 +44,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install "${{ matrix.torch }}" -e ".[test]"
       - name: Run the fast tests of the library and the DDP class
         run: >
@@ -68,7 +68,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: python -m pip install -c constraints.txt -e ".[test]"
       - name: Run the fast tests, and the commands as a user starts them
         run: python -m pytest -n 3 --dist worksteal --timeout 300 -m "not slow or windows"

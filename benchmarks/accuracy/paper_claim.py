@@ -13,8 +13,6 @@ the learning rate of synchronous SGD.
 Each run is stored when it ends and is not repeated, so the command can be interrupted.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import sys

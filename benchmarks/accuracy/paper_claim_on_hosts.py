@@ -17,8 +17,6 @@ The interrupted run starts again, because a resumed one would have no comparable
 All methods communicate over Gloo, without NCCL or encryption.
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime
 import itertools

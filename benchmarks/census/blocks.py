@@ -1,7 +1,5 @@
 """The generated tables of the census, in docs/results/census.md and docs/results/ablation.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

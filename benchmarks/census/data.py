@@ -1,7 +1,5 @@
 """The data of the census. Each function draws `count` samples with the given generator."""
 
-from __future__ import annotations
-
 import functools
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@
 held-out data it returns a distance from the truth, since the losses of a game show no progress.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import Generator, Tensor, nn
 from torch.nn import functional

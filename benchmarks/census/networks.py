@@ -1,7 +1,5 @@
 """The models of the census. `forward(generator, count, is_held_out)` returns a batch's loss."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 

@@ -5,8 +5,6 @@
 It needs root, an idle machine, and the references that run.py has stored. Steps are padded.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile

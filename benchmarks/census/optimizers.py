@@ -8,8 +8,6 @@ Each trains the census's perceptron for characters, with the best learning rate 
 keep their hyperparameters also run with the nearest other family.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import pkgutil

@@ -7,8 +7,6 @@ It runs in virtual time, and compares with the replicas and the references that 
 A rank that pauses idles until all ranks have paused and one further cycle is complete.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import math

@@ -11,8 +11,6 @@ The joint batch is the same for any number of ranks, and rank 0's replica is eva
 program. Stored runs are not repeated, so delete the result when the update rule changes.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sys

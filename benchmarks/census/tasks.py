@@ -4,8 +4,6 @@ Only `DEVELOPMENT` may be used to choose a rule or a constant. `HELD_OUT` was se
 rule was chosen. The texts are Python's help topics, so losses differ between versions of Python.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Trains a task of the census with DDP, or with `lasgd` in virtual time."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterable, Sequence

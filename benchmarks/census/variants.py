@@ -1,7 +1,5 @@
 """The variants of the update rule for the ablation, each with the cases in which it matters."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

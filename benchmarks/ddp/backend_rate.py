@@ -7,8 +7,6 @@ processes. The CPU time is split between ZeroMQ's threads, which encrypt and use
 the threads of Python.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

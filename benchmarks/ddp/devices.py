@@ -6,8 +6,6 @@ The model has 17 M parameters and is trained with AdamW, in int8 rounds. The GPU
 parameter, as one of 24 GB has for 400 M parameters. Nothing here is a time, and steps sleep.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import tempfile

@@ -9,8 +9,6 @@ Emulated hosts share a processor, and slow each other as real ones do not. So th
 is timed while a second, unconnected host runs the same program.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -6,8 +6,6 @@ loss. MBIT is another link, RANKS the ranks of each host, and METHOD=run uses `l
 root. Programs of the same kinds are in tests/support/ddp_programs.py and plain_value_programs.py.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

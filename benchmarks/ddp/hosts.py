@@ -1,7 +1,5 @@
 """Runs a command on emulated hosts, each with one core and its own folder."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

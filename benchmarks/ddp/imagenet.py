@@ -8,8 +8,6 @@ DDP and its fp16 hook would take ten minutes or more there, so they are timed on
 and given the reference's accuracies. public_trainers.py says how to set up the folder WORK.
 """
 
-from __future__ import annotations
-
 import csv
 import sys
 import tempfile

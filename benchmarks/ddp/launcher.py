@@ -7,8 +7,6 @@ faults    kills, freezes, partitions, exceptions, Ctrl-C and outages
 ssh       --hosts, with each way in which a run may end
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import statistics
@@ -123,7 +121,6 @@ def call_collectives(python: str, layout: Sequence[int], folder: Path) -> list:
 def compare_backend(python: str, layout: Sequence[int], folder: Path) -> dict:
     """Raises AssertionError if an output differs from Gloo's by more than rounding."""
     own = call_collectives(python, layout, folder / "lasgd")
-    # The Gloo of PyTorch 2.7 ignores the reduction of reduce_scatter_tensor.
     gloo = call_collectives(sys.executable, [sum(layout)], folder / "gloo")
     torch.testing.assert_close(own, gloo)
     return {"checks": {"equal to Gloo": True}, "outputs": sum(map(len, own))}

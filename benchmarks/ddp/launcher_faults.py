@@ -1,7 +1,5 @@
 """Injects one fault into a real `lasgd run` on two hosts, of which the second is behind NAT."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Runs `lasgd run --hosts` against two hosts, each with a real sshd in its network namespace."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 It needs root and an idle machine. Steps are padded.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

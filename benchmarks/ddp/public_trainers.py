@@ -6,11 +6,7 @@ Their code is not in this repository. To set them up in a folder WORK:
 2. Check out each repository of `COMMITS` as WORK/<name of the repository>.
 3. Run `pip install --no-deps --target WORK/packages importlib-metadata zipp`, for diffusers.
 4. Unpack the images to WORK/{cifar10,tiny-imagenet-20}/{train,val}/<class>/.
-
-Use Python 3.11.10 or newer. Before that, timm's DataLoader can hang when it forks.
 """
-
-from __future__ import annotations
 
 import csv
 import json

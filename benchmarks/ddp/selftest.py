@@ -6,8 +6,6 @@ Lightning trains a character transformer on two hosts, without padding, under DD
 The self-test gets the size of that model and its step time on one machine, and nothing else.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile

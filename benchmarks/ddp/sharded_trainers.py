@@ -15,8 +15,6 @@ that process gives the reference losses. The plain program on an unlimited link 
 speed, just before the runs that are compared with it.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -9,8 +9,6 @@ speed      the steps of a DDP program at D = 10 while a large checkpoint travels
 size       the launchers' memory, reads and traffic for 2 GB, and for 20,000 files
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -7,8 +7,6 @@ ordinary   ten kinds of program with three seeds: false alarms, and the printed 
 Only the steps of `conv` and `transformer` are real compute alone. The others also sleep.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import re

@@ -13,8 +13,6 @@ is best for it. D is the duration of an fp32 all-reduce on the link, in steps of
 It needs root. public_trainers.py says how to set up the folder WORK.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import sys

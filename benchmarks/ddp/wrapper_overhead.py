@@ -4,8 +4,6 @@ On an unlimited link, it must be DDP. On slow links with a round trip of 30 ms, 
 delay the small collectives of the program.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Measures the CPU time that each safety check adds to a step, for small and large models."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

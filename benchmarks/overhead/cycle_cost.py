@@ -7,8 +7,6 @@ all that the CPU does for a GPU model with offloaded averages. The peer mirrors 
 transport is included. The two versions take turns, each in a new process.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import statistics

@@ -11,8 +11,6 @@ Nothing here is a time. But the sparsity follows the duration of rounds, so one 
 its highest value.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

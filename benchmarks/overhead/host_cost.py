@@ -7,8 +7,6 @@ Gloo, steps without lasgd, and steps with it, in the same processes.
     python benchmarks/overhead/host_cost.py
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

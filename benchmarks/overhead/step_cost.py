@@ -12,8 +12,6 @@ Waiting steps are also measured with a round in every step, and with rare rounds
     python benchmarks/overhead/step_cost.py
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

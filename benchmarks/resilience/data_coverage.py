@@ -6,8 +6,6 @@ Each rank logs the samples of every step. After all ranks were killed, only the 
 checkpoint count, because the model has lost the later ones.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -11,8 +11,6 @@ results are added to the stored ones, so a measurement can be made in parts.
     python benchmarks/resilience/fuzz.py --quick                  500 inputs per decoder
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import multiprocessing

@@ -2,8 +2,6 @@
 with TCP streams.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

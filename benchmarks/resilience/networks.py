@@ -12,8 +12,6 @@ The ranks are real processes in network namespaces, and their steps sleep. All c
         smoke test of one case
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -16,8 +16,6 @@ The runs in virtual time also put each of three former defects back, and report 
 detects it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import multiprocessing

@@ -8,8 +8,6 @@ with the most. The ranks sleep instead of computing. Requires root.
     python benchmarks/resilience/thin_links.py --only overhead
 """
 
-from __future__ import annotations
-
 import json
 import random
 import statistics

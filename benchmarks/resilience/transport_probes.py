@@ -2,8 +2,6 @@
 timed transfers.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import statistics

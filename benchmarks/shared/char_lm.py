@@ -2,8 +2,6 @@
 help texts.
 """
 
-from __future__ import annotations
-
 import functools
 from pydoc_data.topics import topics
 

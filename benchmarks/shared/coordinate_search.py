@@ -1,7 +1,5 @@
 """Tunes settings one at a time, each along a list of values."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The generated blocks of docs/results/costs.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import median
 

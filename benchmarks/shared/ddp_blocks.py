@@ -1,7 +1,5 @@
 """The generated blocks on DDP, FSDP2 and DeepSpeed programs."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ Each figure stores a hash of its data in its metadata. Tests can thus detect a s
 redrawing it, which would depend on the version of matplotlib.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

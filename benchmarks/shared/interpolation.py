@@ -1,7 +1,5 @@
 """Converts a difference in the final loss into a difference in time."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Iterable

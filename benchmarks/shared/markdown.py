@@ -1,7 +1,5 @@
 """Formats tables and paragraphs for the generated parts of the documentation."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Sequence
 

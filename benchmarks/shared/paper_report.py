@@ -4,8 +4,6 @@ A method that finishes sooner may end less accurate. Its *speedup* is therefore 
 shorter synchronous run that would end with the same accuracy, divided by its own duration.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The methods and clusters of accuracy/paper_claim.py, and the description of one of its runs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

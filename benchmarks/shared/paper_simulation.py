@@ -4,8 +4,6 @@ The links and DDP's gradient buckets are scaled down by the ratio of the models'
 every transfer takes as many steps as it would with ResNet-50.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ convolutions that each merge 2 x 2 positions, and a linear head. The whitening a
 evaluation follow K. Jordan, "94% on CIFAR-10 in 3.29 Seconds on a Single GPU", arXiv 2404.00498.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

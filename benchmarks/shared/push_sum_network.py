@@ -6,8 +6,6 @@ message takes longer than a step, rounds then take much longer than necessary. A
 implementation that schedules its transfers can avoid that, so the comparisons do not charge for it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 from unittest.mock import patch

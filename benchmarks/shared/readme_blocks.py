@@ -1,7 +1,5 @@
 """The headline figures of the README, which are the only ones that stand on two pages."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import fmean
 

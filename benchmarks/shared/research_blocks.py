@@ -1,7 +1,5 @@
 """The generated table of docs/results/researchers.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shared import paper_report

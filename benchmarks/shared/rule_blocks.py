@@ -1,7 +1,5 @@
 """The tables of the documentation that are computed from the update rule itself."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 

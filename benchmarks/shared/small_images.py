@@ -1,7 +1,5 @@
 """Downscaled images in memory, on which small networks train."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

@@ -2,8 +2,6 @@
 repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import fcntl

@@ -1,7 +1,5 @@
 """The generated blocks on elastic runs in docs/results/faults.md."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from shared.markdown import paragraph, table

@@ -1,7 +1,5 @@
 """Trains ordinary PyTorch models and optimizers on a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from torch import Tensor, nn

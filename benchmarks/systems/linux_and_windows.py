@@ -6,8 +6,6 @@ with `python tests/support/wine.py install`. Nothing here is timed.
     python benchmarks/systems/linux_and_windows.py [--ddp]
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -9,8 +9,6 @@ there. While copying, it
 - redirects links to source files to generated source listings.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,5 +1,5 @@
 # An image of your program, whose arguments are those of `lasgd run`. See docs/how-to/clusters.md.
-FROM python:3.11
+FROM python:3.14
 WORKDIR /app
 
 COPY requirements.txt lasgd-*.whl ./

@@ -18,7 +18,7 @@ secrets:
 
 setup: |
   export PATH="$PATH:$HOME/.local/bin" # SkyPilot installs uv there
-  uv venv --allow-existing --python 3.11 ~/train-env
+  uv venv --allow-existing --python 3.14 ~/train-env
   uv pip install --python ~/train-env -r requirements.txt ./lasgd-*.whl
 
 run: |

@@ -11,8 +11,6 @@
 Each message states what happened, where (rank and round), what was expected, and what to do.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterable, Sequence

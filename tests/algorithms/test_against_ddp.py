@@ -2,8 +2,6 @@
 lasgd's algorithm alone.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """The real driver with algorithms that wait, over the scripted network."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 

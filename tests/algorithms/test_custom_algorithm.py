@@ -1,7 +1,5 @@
 """An algorithm that the user registers, against its equations."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """A rank whose local steps diverge, finite as yet, recovers before it takes the others along."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

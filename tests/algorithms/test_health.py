@@ -1,7 +1,5 @@
 """A rank with NaN or Inf contributes nothing, adopts every mean for one cycle, and continues."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

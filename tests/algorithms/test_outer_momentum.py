@@ -1,7 +1,5 @@
 """Outer momentum in `lasgd`: on quadratics in virtual time."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from types import SimpleNamespace
 

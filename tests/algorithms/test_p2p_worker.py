@@ -1,7 +1,5 @@
 """The real driver with algorithms whose ranks write to each other, over the scripted network."""
 
-from __future__ import annotations
-
 import threading
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A parameter server, against its equations written out for a schedule made by hand."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Who writes to whom: the properties that gossip's convergence rests on, on any number of ranks."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

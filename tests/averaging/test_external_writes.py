@@ -6,8 +6,6 @@ The gradient is constant, so every step moves each weight by a known amount, and
 would show.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A link that is too slow for a run gets advice, and the run goes on averaging. In virtual time."""
 
-from __future__ import annotations
-
 import logging
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The averages are on a GPU only if it has room for them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Runs with sparse rounds learn, end identical and resume without ever sending the whole model."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable
@@ -132,7 +130,7 @@ def test_ranks_learn_and_end_identical_and_only_changing_buffers_travel_uncompre
 def test_without_any_update_the_model_keeps_its_bits():
     models = [create_model() for _ in range(RANKS)]
     raise_any(train(models, lr=0.0))
-    assert all(map(torch.equal, models[0].parameters(), create_model().parameters()))
+    assert all(map(torch.equal, models[0].parameters(), create_model().parameters(), strict=True))
 
 
 @pytest.mark.slow

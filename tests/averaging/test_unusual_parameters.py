@@ -3,8 +3,6 @@
 In virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

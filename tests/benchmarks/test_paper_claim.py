@@ -1,7 +1,5 @@
 """Tests the parts of the paper's experiment on which its conclusions rest."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Runs the command for ImageNet under torchrun, with a small model and a few images."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`lasgd` and `lasgd train` up to the point where ranks start."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

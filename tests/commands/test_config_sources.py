@@ -1,7 +1,5 @@
 """Settings from the resumed run and the command line."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

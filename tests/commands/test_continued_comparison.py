@@ -1,7 +1,5 @@
 """A comparison is continued with the settings with which its finished runs were trained."""
 
-from __future__ import annotations
-
 import json
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """The command `lasgd doctor` on one host."""
 
-from __future__ import annotations
-
 from lasgd.commands import doctor
 from lasgd.commands.app import main
 from lasgd.commands.host_checks import DiagnosticResult, failure

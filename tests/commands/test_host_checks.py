@@ -1,7 +1,5 @@
 """The checks of the local host and their remedies."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -1,7 +1,5 @@
 """`lasgd watch`, on folders as runs leave them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The choice between exact DDP and averaging, on simulated passes."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Sequence

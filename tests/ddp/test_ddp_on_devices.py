@@ -1,7 +1,5 @@
 """DDP programs on GPUs with NCCL if there are two, and otherwise on the simulated device."""
 
-from __future__ import annotations
-
 import re
 from importlib.util import find_spec
 from pathlib import Path

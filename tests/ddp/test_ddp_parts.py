@@ -1,7 +1,5 @@
 """The decisions of the DDP wrapper that need no second rank."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

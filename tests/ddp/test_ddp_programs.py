@@ -1,7 +1,5 @@
 """DDP programs on real ranks get DDP's result through `-m lasgd.ddp`, or a clear error."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

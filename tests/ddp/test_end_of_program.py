@@ -1,7 +1,5 @@
 """A program that ends while a round computes exits normally, and saves its model."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

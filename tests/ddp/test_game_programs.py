@@ -1,7 +1,5 @@
 """The drop-in gives no outer momentum to a GAN, however the program wraps its networks."""
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The drop-in replaces a library's names whichever module the program imports first."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The launchers that the guide names give a program lasgd's class, and it averages."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

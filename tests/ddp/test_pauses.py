@@ -1,7 +1,5 @@
 """A program that pauses to evaluate or save has one model, the mean."""
 
-from __future__ import annotations
-
 import importlib.util
 import math
 from pathlib import Path

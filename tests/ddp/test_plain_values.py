@@ -1,7 +1,5 @@
 """A program that reads or writes its weights, shards or gradients gets the plain values."""
 
-from __future__ import annotations
-
 import importlib.util
 import re
 import statistics

@@ -1,7 +1,5 @@
 """The checks of the drop-in that need no second rank."""
 
-from __future__ import annotations
-
 import copy
 import random
 from types import SimpleNamespace

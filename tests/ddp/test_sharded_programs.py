@@ -1,7 +1,5 @@
 """FSDP2 and DeepSpeed programs get their own result through `-m lasgd.ddp`, or a clear message."""
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import shutil
@@ -14,7 +12,6 @@ import pytest
 import torch
 
 from function_runs import FAST, MODERATE, SLOW, Rank, run_program
-from helpers import needs_muon
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
 needs_deepspeed = pytest.mark.skipif(
@@ -56,7 +53,7 @@ def assert_replicas_equal(ranks: list[Rank]) -> None:
         "accumulation_and_recomputation",
         "adapters",
         "skipping_rank",
-        pytest.param("muon", marks=needs_muon),
+        "muon",
     ],
 )
 def test_every_rank_averages_its_shards_and_the_model_is_as_good_as_the_plain_one(run, name):

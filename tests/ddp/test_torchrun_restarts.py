@@ -1,7 +1,5 @@
 """After a restart by torchrun, no rank reads the keys of an earlier start."""
 
-from __future__ import annotations
-
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta

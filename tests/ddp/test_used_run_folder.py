@@ -1,7 +1,5 @@
 """A DDP program records its run even if LASGD_RUN has been used, and no earlier record is lost."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from unittest import mock

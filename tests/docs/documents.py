@@ -1,7 +1,5 @@
 """Helpers that parse the repository's Markdown files."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

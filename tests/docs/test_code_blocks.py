@@ -1,7 +1,5 @@
 """Runs the Python code blocks in the documentation."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from documents import DOCUMENTS, Block, blocks, kinds

@@ -1,7 +1,5 @@
 """Checks each shell command in the documentation with the argument parser of its program."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

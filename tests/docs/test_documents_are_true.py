@@ -1,7 +1,5 @@
 """Checks the tables, diagrams and links in the documentation against the code."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The documentation as a site: built by its command, and read in a browser that has no network."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Tests that the stored results are current, and that the documentation shows them."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -1,7 +1,5 @@
 """Compares the messages that the troubleshooting page quotes with those in the source."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checks that retired project-specific terms do not reappear in place of the standard ones."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """What cannot work is refused before the first local step, with words that help."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -2,8 +2,6 @@
 errors, state.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

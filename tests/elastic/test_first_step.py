@@ -1,7 +1,5 @@
 """The duration of a first step whose beginning lasgd has not seen."""
 
-from __future__ import annotations
-
 import time
 
 import torch

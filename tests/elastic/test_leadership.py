@@ -1,7 +1,5 @@
 """`Averaging.is_leader` is true on one rank, whatever happens to the others."""
 
-from __future__ import annotations
-
 import threading
 from types import SimpleNamespace
 from typing import Any

@@ -2,8 +2,6 @@
 local.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 

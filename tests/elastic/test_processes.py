@@ -1,7 +1,5 @@
 """A handful of real ranks; only what holds on any schedule, each with a hard limit."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Scripts that train in stages: one optimizer, attached again after each run."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Ranks that are seeded alike draw different numbers in their loops, and equal ones outside."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

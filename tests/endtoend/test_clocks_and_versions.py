@@ -1,7 +1,5 @@
 """Machines with a wrong clock or an incompatible version, under `lasgd run`."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest
@@ -98,7 +96,7 @@ def test_an_incompatible_machine_is_told_why_and_the_run_continues(start, tmp_pa
     wait_progress(first, members=1)
     for name, change, explanation in [
         ("protocol", OTHER_PROTOCOL, "Install the same version of lasgd on all machines"),
-        ("torch", OLD_TORCH, "needs PyTorch 2.7 or later, but this machine has 2.4.1"),
+        ("torch", OLD_TORCH, "needs PyTorch 2.10 or later, but this machine has 2.4.1"),
     ]:
         other = start(name, "--join ../invitation", change + MAIN)
         assert other.wait() != 0

@@ -2,8 +2,6 @@
 any.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """`lasgd compare` with real runs of two entries, and with a Ctrl-C in the middle."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

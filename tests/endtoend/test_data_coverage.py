@@ -1,7 +1,5 @@
 """Real ranks with `run=` and separate disks are killed and started again."""
 
-from __future__ import annotations
-
 import pytest
 
 from resilience import data_coverage

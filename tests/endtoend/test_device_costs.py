@@ -1,7 +1,5 @@
 """The benchmark of what averaging costs a GPU, on a tiny model."""
 
-from __future__ import annotations
-
 import pytest
 
 from overhead import device_costs

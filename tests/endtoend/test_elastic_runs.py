@@ -1,7 +1,5 @@
 """`lasgd train --elastic` with real ranks that are killed and replaced."""
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -1,7 +1,5 @@
 """Real ranks of `lasgd train` that are suspended, or whose weights become NaN."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -2,8 +2,6 @@
 real run.
 """
 
-from __future__ import annotations
-
 import re
 import tarfile
 from pathlib import Path

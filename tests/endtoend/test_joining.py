@@ -1,7 +1,5 @@
 """`lasgd lighthouse`, and machines that join an elastic run there and leave it."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

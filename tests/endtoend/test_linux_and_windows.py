@@ -1,7 +1,5 @@
 """One Linux and one Windows machine train together. The Windows machine runs under Wine."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

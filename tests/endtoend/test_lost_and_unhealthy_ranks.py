@@ -2,8 +2,6 @@
 what the user reads.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """An elastic run loses a rank, or gets a malformed message, at the worst moment."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -2,8 +2,6 @@
 lost.
 """
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import signal

@@ -3,8 +3,6 @@
 Durations depend on the machine, so their bounds are loose.
 """
 
-from __future__ import annotations
-
 import math
 import shutil
 

@@ -1,7 +1,5 @@
 """Killed at any moment and resumed: no batch is lost, and the end is where it would have been."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A run as a user starts it, and what it leaves behind."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import signal

@@ -1,7 +1,5 @@
 """A joining machine that sleeps, loses its connections, and wakes up with another address."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`lasgd train --nodes`: ranks of a node train together, and nodes are averaged."""
 
-from __future__ import annotations
-
 import os
 import signal
 from unittest.mock import MagicMock

@@ -3,8 +3,6 @@
 On Linux they run with the restrictions of macOS, and `make test-wine` runs them under Wine.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

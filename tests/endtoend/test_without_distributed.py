@@ -1,7 +1,5 @@
 """lasgd on a build of PyTorch without torch.distributed, such as ROCm's for Windows."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs a script that trains `model`, and stores that: python keep_model.py SCRIPT OPTIONS."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

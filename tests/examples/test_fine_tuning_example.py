@@ -1,7 +1,5 @@
 """The LoRA example under `lasgd run` on two ranks, with the real pretrained model."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

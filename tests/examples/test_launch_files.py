@@ -3,8 +3,6 @@
 Their shell code runs with stand-ins for the scheduler's commands and for `lasgd`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """`lasgd compare` with made-up runs: which runs it starts, and what its report says of them."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

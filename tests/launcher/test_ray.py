@@ -1,7 +1,5 @@
 """Ray Train on a real local cluster. ray_driver.py has the training functions."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import json

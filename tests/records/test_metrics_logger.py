@@ -1,7 +1,5 @@
 """Numbers on their way from the training loop to files and trackers."""
 
-from __future__ import annotations
-
 import threading
 
 import numpy as np

@@ -1,7 +1,5 @@
 """TensorBoard and W&B as they are, without a network, and trackers of one's own."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """The forecast for more machines, which `lasgd selftest --link` computes without measuring."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`lasgd selftest` passes on working machines, and otherwise says where it has failed."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

@@ -1,7 +1,5 @@
 """Writes tar archives for the tests of datasets."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from pathlib import Path

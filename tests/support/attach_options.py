@@ -1,7 +1,5 @@
 """Lets tests and benchmarks pass all options of `lasgd.attach` as flat keyword arguments."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from typing import Any
 

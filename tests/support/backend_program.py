@@ -61,9 +61,7 @@ def collectives(group, is_async):
             yield call(dist.all_reduce, draw(dtype, *shape), op)
         reduced = call(dist.reduce, draw(dtype, 7), root, op)
         yield reduced if root == RANK else None
-        # A subgroup may have Gloo, which in PyTorch 2.7 ignores this reduction.
-        if group is dist.group.WORLD:
-            yield call(dist.reduce_scatter_tensor, draw(dtype, 2), draw(dtype, 2 * size), op)
+        yield call(dist.reduce_scatter_tensor, draw(dtype, 2), draw(dtype, 2 * size), op)
     yield call(dist.all_reduce, draw(torch.complex64, 3) * 1j)
     yield call(dist.all_reduce, draw(torch.float32, 0))
     yield call(dist.all_reduce, draw(torch.float32, 3, 4).T)

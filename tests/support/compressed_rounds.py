@@ -1,7 +1,5 @@
 """Compressed rounds between ranks in one thread, with the bytes handed over in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import torch

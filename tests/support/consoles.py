@@ -1,7 +1,5 @@
 """Rich consoles that write plain text into memory."""
 
-from __future__ import annotations
-
 import io
 
 from rich.console import Console

@@ -4,8 +4,6 @@ OPTIONS are its arguments as JSON. Each rank prints a line of JSON. `run` starts
 GPUs if there is one for each rank, and otherwise on the simulated device.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -8,8 +8,6 @@ with emulated_run("link=5mbit,latency=50ms,loss=1%,nat+rank=3:up=500kbit", ranks
     sent_bytes, received_bytes = run.traffic(3)
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

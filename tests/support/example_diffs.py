@@ -1,7 +1,5 @@
 """Computes the diffs between the examples and their single-process versions."""
 
-from __future__ import annotations
-
 import ast
 import difflib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real processes that stand for ranks, but only say where they are and how they end."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """Runs a function of ddp_programs.py or sharded_programs.py on ranks that share this machine."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

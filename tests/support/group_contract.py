@@ -4,8 +4,6 @@ class TestMine(GroupContract):
     def make(self, world_size): return [for each rank, a function that joins and returns its group]
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

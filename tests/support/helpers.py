@@ -1,7 +1,5 @@
 """Ranks as threads over a scripted network, with a hard limit on how long a test may wait."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -140,14 +138,6 @@ def write_state(folder: Path, samples: int, state: Any, has_joined: bool = False
     contents = Contents(samples, 0.0, 0, position, (None, 1.0), "0.1", [], states, has_joined)
     write_checkpoint(folder, contents, tensors)
     return folder / f"{samples:015d}.safetensors"
-
-
-def needs_torch(release: str, reason: str) -> pytest.MarkDecorator:
-    """Returns a mark that skips a test with an older PyTorch."""
-    return pytest.mark.skipif(torch.__version__ < release, reason=f"before {release}, {reason}")
-
-
-needs_muon = needs_torch("2.9", "PyTorch has no Muon")
 
 
 def record_resets(averaging: Any, resets: list[int] | None = None) -> list[int]:

@@ -1,7 +1,5 @@
 """Simulated ranks whose gradients are zero, for tests of the simulator's timing."""
 
-from __future__ import annotations
-
 import torch
 
 from lasgd.averaging.interface.status import RankCounters

@@ -1,7 +1,5 @@
 """Local SGD, as a custom algorithm that blocks: its `compute` coroutine averages the replicas."""
 
-from __future__ import annotations
-
 from lasgd.algorithms.baselines.subroutines import local_steps
 from lasgd.algorithms.registry import Algorithm
 from lasgd.averaging.interface.requests import AllReduceMean, Requests

@@ -1,7 +1,5 @@
 """Messengers on loopback around one relay, for the tests of the encrypted transport."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

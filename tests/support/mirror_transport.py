@@ -1,7 +1,5 @@
 """A transport whose peers do exactly what this rank does, and so need no processes or memory."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Any, NoReturn

@@ -2,8 +2,6 @@
 `lasgd.attach`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ class TestMine(P2PContract):
     def make(self, world_size): return [rank 0's transport, rank 1's, ...]
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Iterator

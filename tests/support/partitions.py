@@ -1,7 +1,5 @@
 """Partitions of an emulated network."""
 
-from __future__ import annotations
-
 from lasgd.lab.emulation.network_namespaces import ShapedNetwork, _ip
 
 

@@ -1,7 +1,5 @@
 """Runs `lasgd selftest` on two local ranks, with a defect in the code of rank 1's worker."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Attacks of a client without the secret on the ports of a run."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Starts new interpreters on any system, for the tests of what differs between systems."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

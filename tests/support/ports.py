@@ -1,7 +1,5 @@
 """Allocates TCP ports for servers that the tests start later."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os

@@ -6,8 +6,6 @@
 Rank i descends 0.5 |x - target_i|^2; the optimum of the mean is the mean of the targets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence

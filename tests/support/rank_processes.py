@@ -1,7 +1,5 @@
 """Starts a function as real ranks on loopback, either as a fixed set or around a lighthouse."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import os

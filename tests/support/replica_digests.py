@@ -1,7 +1,5 @@
 """Compares the replicas of real ranks after a run."""
 
-from __future__ import annotations
-
 import lasgd
 
 

@@ -1,7 +1,5 @@
 """The contents of a run folder, for tests of what reads it."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from pathlib import Path

@@ -7,8 +7,6 @@ Example:
     ranks.deliver()          # the round completes on every rank; `ranks.fail(error)` fails it
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

@@ -12,8 +12,6 @@ cannot be removed from a process, so a test on it runs with its fixtures in a wo
 fails if it leaves a hazard in `simulated_device.hazards`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import os
@@ -191,7 +189,7 @@ class _RequestedTests:
         torch.manual_seed(0)
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self) -> Generator[None, None, None]:
+    def pytest_runtest_call(self) -> Generator[None]:
         try:
             return (yield)
         finally:

@@ -2,8 +2,6 @@
 round to a file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -16,8 +16,6 @@ all ranks takes the same local steps, but corrections move it only through the o
 docs/explanation/theory.md discusses the results.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

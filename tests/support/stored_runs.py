@@ -6,8 +6,6 @@ When a format changes, add the folders of the new one:
     python tests/support/stored_runs.py tests/records/folder/stored/NAME
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,22 +1,19 @@
 """Runs ranks as threads of one process over Gloo."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from lasgd.network.messaging.messenger import Messenger
 from lasgd.network.transport.gloo import GlooTransport
 from messengers import SECRET, peers_of, skip_gloo_on_windows
 
-Result = TypeVar("Result")
-
 START_TIMEOUT_S = 60.0
 TIMEOUT_S = 300.0
 
 
-def run_ranks(world_size: int, body: Callable[[int, GlooTransport], Result]) -> list[Result]:
+def run_ranks[Result](
+    world_size: int, body: Callable[[int, GlooTransport], Result]
+) -> list[Result]:
     """Calls `body(rank, group)` in one thread per rank. A single rank runs in the calling thread.
 
     Returns the results in rank order. Raises the first error of any rank, or RuntimeError on a

@@ -1,7 +1,5 @@
 """The batches of `lasgd train`, for training loops that do not use lasgd."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import torch
@@ -17,14 +15,14 @@ class _Shard(IterableDataset):
         self._batches = batches
         self._rank = rank
 
-    def __iter__(self) -> Generator[Batch, None, None]:
+    def __iter__(self) -> Generator[Batch]:
         while True:
             yield self._batches.take(self._rank)
 
 
 def training_batches(
     data: ImageSplits, *, seed: int, batch_size: int, workers: int, rank: int = 0, ranks: int = 1
-) -> Generator[Batch, None, None]:
+) -> Generator[Batch]:
     """Yields the fixed shard of `rank` endlessly. At most one worker process loads it."""
     shard = _Shard(ShardBatches(data, seed, batch_size, ranks), rank)
     yield from DataLoader(

@@ -1,7 +1,5 @@
 """Starts real training runs for tests, either through `lasgd train` or as torchrun would."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import json

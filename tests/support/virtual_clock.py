@@ -1,7 +1,5 @@
 """A clock and its `sleep`, for what is told which ones to use."""
 
-from __future__ import annotations
-
 
 class VirtualClock:
     """Stands still but for sleeps, each of which wakes `late_s` late."""

@@ -1,7 +1,5 @@
 """Imports all that the processes of the tests need. The server of warm_python.py does so, once."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 

@@ -6,8 +6,6 @@ Importing them takes a new interpreter about 4 s of processor time. `Python("-m"
 are forked from it. This needs Linux. Elsewhere, a test that uses it is skipped.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import ctypes

@@ -2,8 +2,6 @@
 something else.
 """
 
-from __future__ import annotations
-
 from torch import nn
 
 WIDE = ("--model", "wide_model:Net")

@@ -8,8 +8,6 @@ The installation needs Wine, GNU ld, and one of micromamba, mamba and conda. It 
 Without one of these, `install` says so and succeeds, and the tests that need Wine are skipped.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

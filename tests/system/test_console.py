@@ -1,7 +1,5 @@
 """Control characters are escaped before they reach a terminal."""
 
-from __future__ import annotations
-
 import io
 import json
 

@@ -1,7 +1,5 @@
 """Choosing a device, and giving each local rank its own GPU."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Renames, locks and private files behave alike on every system."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Who waits for several rounds is patient as long as rounds end."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from lasgd.system import timeouts

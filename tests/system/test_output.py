@@ -1,7 +1,5 @@
 """A run survives errors on its standard output."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The kernel limits the connections of a messenger, whichever side has opened them."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A reserved port goes to the server for which it was reserved, and to no other socket."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from datetime import timedelta

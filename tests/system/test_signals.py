@@ -1,7 +1,5 @@
 """The first Ctrl-C stops gracefully, and the second exits immediately."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Signals and process groups behave alike on every system."""
 
-from __future__ import annotations
-
 import re
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Printed commands can be pasted into any shell, and output and descriptors suffice."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

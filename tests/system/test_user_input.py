@@ -1,7 +1,5 @@
 """Variables, files and lists are read as people and their tools write them."""
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.elastic.progress.config import AveragingConfig

@@ -12,8 +12,6 @@ While the run lasts, only this thread uses the group, because collectives are ma
 order. If the thread fails, it stores the error in the lifecycle, for the training thread.
 """
 
-from __future__ import annotations
-
 import queue
 import threading
 import time
@@ -153,7 +151,7 @@ class BackgroundThread:
     """
 
     def __init__(
-        self, name: str, coroutine: Generator[Request, Answer, None] | None, lifecycle: RunLifecycle
+        self, name: str, coroutine: Generator[Request, Answer] | None, lifecycle: RunLifecycle
     ):
         self.ended = threading.Event()
         """Set when the background thread has finished, with or without an error."""
@@ -214,7 +212,7 @@ class BackgroundThread:
         raise NotImplementedError
 
     def _drive(
-        self, coroutine: Generator[Request, Answer, None], handler: Callable[[Any], Answer]
+        self, coroutine: Generator[Request, Answer], handler: Callable[[Any], Answer]
     ) -> None:
         """Runs `coroutine` to completion, and answers each of its requests with `handler`."""
         response: Answer = None

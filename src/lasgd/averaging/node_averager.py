@@ -16,8 +16,6 @@ step boundaries:
 With short steps, the exchange runs only every few steps, and corrections are deferred until then.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ begin on the host, until training has shown what it needs. Each rank decides by 
 mean has the same bits in both places. See docs/reference/systems.md#gpu-memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

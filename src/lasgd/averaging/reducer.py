@@ -4,8 +4,6 @@ compression/compressed_all_reduce.py has the arithmetic of compressed rounds. Th
 their data.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import math

@@ -3,12 +3,10 @@
 The settings come from the command line, a preset and a resumed run.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from cyclopts import Group, Parameter
 from pydantic import ValidationError
@@ -77,9 +75,6 @@ def assign_help_groups(model: type[TrainSettings]) -> None:
 # Resolving the settings
 
 
-SettingsT = TypeVar("SettingsT", bound=TrainSettings)
-
-
 def check_keys(values: Mapping[str, Any], context: str) -> dict[str, Any]:
     """Returns `values` keyed by field name (- becomes _).
 
@@ -101,7 +96,7 @@ def check_keys(values: Mapping[str, Any], context: str) -> dict[str, Any]:
     return settings
 
 
-def combine_settings(
+def combine_settings[SettingsT: TrainSettings](
     values: Mapping[str, Any],
     stored: SettingsT | None = None,
     schema: type[SettingsT] = TrainSettings,
@@ -163,7 +158,7 @@ def _override(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str
     return merged
 
 
-def resolve_settings(
+def resolve_settings[SettingsT: TrainSettings](
     cli_values: TrainSettings | None,
     stored: SettingsT | None = None,
     schema: type[SettingsT] = TrainSettings,
@@ -201,7 +196,7 @@ def read_resumed_settings(folder: Path) -> TrainSettings:
     return validate_settings(values)
 
 
-def validate_settings(
+def validate_settings[SettingsT: TrainSettings](
     values: Mapping[str, Any], schema: type[SettingsT] = TrainSettings
 ) -> SettingsT:
     """Builds settings from `values` without type coercion.

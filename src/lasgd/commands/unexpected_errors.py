@@ -1,7 +1,5 @@
 """Reports unexpected exceptions as a short message, and saves their traceback to a file."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import traceback

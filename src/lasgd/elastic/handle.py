@@ -1,7 +1,5 @@
 """The object that `lasgd.attach` returns, through which a training loop controls the averaging."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType
@@ -10,7 +8,6 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 
 from lasgd.averaging.interface.status import RankRequestFlags
-from lasgd.elastic.data.batch_iterator import Batch
 from lasgd.elastic.loop.training_run import TrainingRun
 from lasgd.elastic.monitoring.stats import TrainingStats
 
@@ -98,7 +95,7 @@ class Averaging:
         """
         self.runtime.start()
 
-    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def batches[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Yields batches until the run finishes, and then applies the final average.
 
             for x, y in averaging.batches(loader):

@@ -3,8 +3,6 @@
 The supervisors use only the launcher's store, so they can still report if the process group fails.
 """
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import os
@@ -16,7 +14,7 @@ import tempfile
 import time
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -36,8 +34,6 @@ from lasgd.system import devices
 from lasgd.system.interrupts import signal_handler
 from lasgd.system.output import print_line
 from lasgd.version import __version__
-
-T = TypeVar("T")
 
 WORKER = ("-P", "-m", "lasgd.selftest.worker")
 DEFAULT_PORT = 29500
@@ -192,7 +188,7 @@ class Supervisor:
         os.environ.setdefault("LOCAL_WORLD_SIZE", str(local_ranks))
         return ranks
 
-    def _wait_gathered(self, name: str, value: T, timeout_s: float) -> list[T | None]:
+    def _wait_gathered[T](self, name: str, value: T, timeout_s: float) -> list[T | None]:
         """Returns the `value` of each rank, or None for a rank that has not sent it in time."""
         values: list[T | None] = [None] * self._world_size
         values[self._rank] = value
@@ -262,7 +258,7 @@ class Supervisor:
     def _count_failures(self, added: int) -> int:
         try:
             return self._store.add("failures", added)
-        except (LasgdError, dist.DistError):  # the store has ended with its machine
+        except LasgdError, dist.DistError:  # the store has ended with its machine
             return 1
 
     def _read_results(self, folder: Path) -> None:

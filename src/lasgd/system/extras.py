@@ -1,13 +1,11 @@
 """Checks the dependencies, and names what to install if a package is missing or too old."""
 
-from __future__ import annotations
-
 import re
 from importlib.util import find_spec
 
 from lasgd.errors import ConfigurationError
 
-MIN_TORCH = (2, 7)
+MIN_TORCH = (2, 10)
 
 _TRAIN = ("PIL", "sklearn")
 

@@ -1,7 +1,5 @@
 """The phase table: every sequence of events."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

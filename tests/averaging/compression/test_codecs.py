@@ -1,7 +1,5 @@
 """Codecs keep what they promise to keep, and a compressed all-reduce loses nothing of the rest."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """What `wire="auto"` chooses on a link, and how it follows a link that changes."""
 
-from __future__ import annotations
-
 import json
 import random
 import statistics

@@ -1,7 +1,5 @@
 """With offloaded averages, the training thread copies a fragment once, shortly before its round."""
 
-from __future__ import annotations
-
 import random
 from statistics import fmean
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What a fragment's residual holds, and the moves between."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

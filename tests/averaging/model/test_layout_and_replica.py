@@ -1,7 +1,5 @@
 """Every kind of tensor a model may hold, averaged where it should be and nowhere else."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

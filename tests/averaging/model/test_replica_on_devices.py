@@ -3,8 +3,6 @@
 One thread plays both roles. The simulated device reports every access that no event orders.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import math

@@ -1,7 +1,5 @@
 """Which changes of a model count as external writes, and when the model is copied."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """An optimizer whose state has been cleared begins like a new one."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

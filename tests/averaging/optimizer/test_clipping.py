@@ -1,7 +1,5 @@
 """The factor of active clipping is measured, and nothing else is taken for clipping."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.nn.utils import clip_grad_norm_

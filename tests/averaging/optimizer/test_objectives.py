@@ -1,7 +1,5 @@
 """Optimizers get outer momentum only while they follow one objective."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -2,8 +2,6 @@
 the loop alone.
 """
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 

@@ -3,8 +3,6 @@
 The tests run the rounds, one per step.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Optimizers step with a rank's hyperparameters, and their users see only their own."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """The sequences that a schedule-free optimizer keeps on each rank stay together."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

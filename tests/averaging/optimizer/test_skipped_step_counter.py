@@ -1,7 +1,5 @@
 """Reading a GradScaler's `found_inf` flag from a GPU without a host sync."""
 
-from __future__ import annotations
-
 import math
 
 import torch

@@ -1,7 +1,5 @@
 """An optimizer has the family of its class, of its base class, or the one that its user names."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 
@@ -30,8 +28,6 @@ def from_package(package, name):
 
 @pytest.mark.parametrize("name", [name for name in CLASSES if name.startswith("torch.")])
 def test_the_table_names_classes_that_torch_has(name):
-    if name == "torch.Muon" and torch.__version__ < "2.9":
-        pytest.skip("before 2.9, PyTorch has no Muon")
     kind = getattr(torch.optim, name.removeprefix("torch."))
     assert find_family(kind(weights())) is CLASSES[name]
 

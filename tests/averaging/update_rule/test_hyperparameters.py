@@ -1,7 +1,5 @@
 """The mean of the replicas follows the user's optimizer, in every regime of the update rule."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 

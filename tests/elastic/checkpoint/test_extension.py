@@ -1,7 +1,5 @@
 """`attach(run=...)` with a larger budget continues a finished run from its final model."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Checkpoint files hold tensors and JSON, are written atomically, and are verified when read."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Whole runs: an epoch sees every sample once, and resumes where it stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import threading

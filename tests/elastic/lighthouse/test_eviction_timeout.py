@@ -1,7 +1,5 @@
 """The eviction timeout follows the measured round trips."""
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.elastic.lighthouse.lease import MAX_EVICTION_S, EvictionTimeout

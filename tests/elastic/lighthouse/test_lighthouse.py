@@ -1,7 +1,5 @@
 """Ranks in threads, with a lighthouse and Gloo."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """What a restarted lighthouse answers before it has formed a generation itself."""
 
-from __future__ import annotations
-
 import json
 
 from lasgd.elastic.lighthouse.membership_service import MembershipService

@@ -2,8 +2,6 @@
 nobody waits.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

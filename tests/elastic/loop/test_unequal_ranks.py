@@ -1,7 +1,5 @@
 """Slow or late ranks do not hold back a fast one, whichever optimizer the script has."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

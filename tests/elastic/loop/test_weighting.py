@@ -1,7 +1,5 @@
 """`attach(weighting=...)` scales local steps by speed, and the default warns of unequal speeds."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

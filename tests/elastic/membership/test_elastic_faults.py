@@ -1,7 +1,5 @@
 """Ranks return, leave and join, with the real `attach` on a scripted cluster in virtual time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Ranks whose copies of one model have different dtypes."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

@@ -2,8 +2,6 @@
 library once had.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

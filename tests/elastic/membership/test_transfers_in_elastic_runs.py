@@ -2,8 +2,6 @@
 lighthouse.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shutil

@@ -1,7 +1,5 @@
 """A collective between two steps is refused, and one between two epochs is not."""
 
-from __future__ import annotations
-
 import pytest
 
 from training_runs import Command, running

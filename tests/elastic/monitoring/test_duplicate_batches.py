@@ -1,7 +1,5 @@
 """Ranks that begin with the same batch are named, however the batch reaches the model."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import warnings

@@ -1,7 +1,5 @@
 """The links of an elastic run on loopback, as `averaging.stats()` sees them."""
 
-from __future__ import annotations
-
 import threading
 import time
 

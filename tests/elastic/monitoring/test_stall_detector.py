@@ -1,7 +1,5 @@
 """A rank that takes no local steps any more is named, and ends nothing."""
 
-from __future__ import annotations
-
 import time
 
 import numpy as np

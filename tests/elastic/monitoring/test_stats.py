@@ -1,7 +1,5 @@
 """What a run tells about itself, at any moment."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

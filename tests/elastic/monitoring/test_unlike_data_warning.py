@@ -1,7 +1,5 @@
 """`attach` warns if the ranks have different classes, but not if one of them is only slower."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """What the agreement and the replica do where ranks come and go."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The pure function that decides how ranks resynchronize after a membership change."""
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.averaging.interface.status import Health

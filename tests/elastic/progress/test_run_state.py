@@ -1,7 +1,5 @@
 """What ranks conclude from the header: pure functions of the same tables."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """Weighting by shard gives each rank's data the same weight, whatever the ranks' speeds."""
 
-from __future__ import annotations
-
 import math
 from itertools import repeat
 

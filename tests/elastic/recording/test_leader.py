@@ -1,7 +1,5 @@
 """Which rank writes the run folder and trackers when ranks join, fail or use different disks."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace

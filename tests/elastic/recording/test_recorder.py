@@ -1,7 +1,5 @@
 """The run folder of somebody's own loop."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Point-to-point messages on emulated links, with a fake clock."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Fixtures that several tests of the recipe use."""
 
-from __future__ import annotations
-
 import pytest
 
 from fake_ranks import Fakes

@@ -2,8 +2,6 @@
 evaluated it.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The live display and the summary of a run."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

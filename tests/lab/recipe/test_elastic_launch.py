@@ -3,8 +3,6 @@
 The ranks are fakes.
 """
 
-from __future__ import annotations
-
 import signal
 
 import pytest

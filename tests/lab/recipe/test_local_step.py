@@ -1,7 +1,5 @@
 """The learning rate over the run."""
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.lab.recipe.training import lr_factor

@@ -5,8 +5,6 @@ The tests of timm and torchvision are skipped without them; `make test-all` runs
 build of PyTorch.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from types import SimpleNamespace

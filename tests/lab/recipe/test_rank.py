@@ -1,7 +1,5 @@
 """The training script, as a single rank in this process."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

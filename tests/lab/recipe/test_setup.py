@@ -1,7 +1,5 @@
 """From settings to what one rank needs: what is refused before a local step."""
 
-from __future__ import annotations
-
 from PIL import Image
 
 from lasgd.lab.recipe.data.dataset import open_data

@@ -2,8 +2,6 @@
 installed.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import subprocess

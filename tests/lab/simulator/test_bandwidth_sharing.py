@@ -1,7 +1,5 @@
 """Messages share links with max-min fairness, and their events come in order."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

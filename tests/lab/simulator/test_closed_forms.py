@@ -30,8 +30,6 @@ so (X, R)(k) = v + A^k ((X, R)(0) - v) with v = A v + ((1 - Q) e, 0). For d = 1 
 recursion u(k+1) = -l a (u(k) + u(k-1)) + 2 l a e, whose roots are those of z^2 + l a z + l a.
 """
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

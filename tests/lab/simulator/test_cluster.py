@@ -1,7 +1,5 @@
 """The algorithms' coroutines in virtual time: the timing of events and the computed values."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 from itertools import pairwise, repeat

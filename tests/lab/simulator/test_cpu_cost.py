@@ -1,7 +1,5 @@
 """The simulator charges the CPU time of communication to every algorithm."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """How much of the all-reduce of gradients the backward pass hides."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -2,8 +2,6 @@
 run.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from itertools import repeat

@@ -1,7 +1,5 @@
 """Runs in virtual time with the recipe's own gradients, and the run folders that they leave."""
 
-from __future__ import annotations
-
 import gzip
 import json
 

@@ -1,7 +1,5 @@
 """Which vector of a virtual run is kept for evaluation, and how far the replicas are apart then."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The throughput, waits and traffic of simulated runs, and that they can be repeated exactly."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

@@ -1,7 +1,5 @@
 """The linear stability analysis agrees with simulated runs of `lasgd` on a quadratic loss."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The order in which the simulator's clock runs events."""
 
-from __future__ import annotations
-
 import math
 from itertools import groupby
 

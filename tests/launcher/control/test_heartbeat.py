@@ -1,7 +1,5 @@
 """When the first machine counts as reachable, although two threads send requests to it."""
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

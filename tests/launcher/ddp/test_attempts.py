@@ -1,7 +1,5 @@
 """The attempts of a DDP program, and the comparison of its commands, without processes."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

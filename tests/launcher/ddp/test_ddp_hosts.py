@@ -1,7 +1,5 @@
 """`lasgd run` on emulated hosts: its backend, its traffic, faults and SSH."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

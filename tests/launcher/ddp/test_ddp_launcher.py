@@ -1,7 +1,5 @@
 """`lasgd run` with real processes on loopback, in which each command stands for a machine."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

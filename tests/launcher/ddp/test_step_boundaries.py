@@ -1,7 +1,5 @@
 """What a rank shows to its launcher, and where it follows a request to stop."""
 
-from __future__ import annotations
-
 import queue
 import signal
 import threading

@@ -1,7 +1,5 @@
 """The rules by which a launcher replaces ranks and chooses its exit code."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """`lasgd run --elastic` with real processes, in which each command stands for a machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

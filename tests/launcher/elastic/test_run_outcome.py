@@ -1,7 +1,5 @@
 """What the lighthouse concludes from the reports of the launchers, in virtual time."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 from typing import Any

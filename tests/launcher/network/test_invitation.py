@@ -3,8 +3,6 @@
 No rank is started.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import socket
@@ -13,8 +11,8 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, closing, suppress
-from dataclasses import fields
 from types import SimpleNamespace
+from typing import get_type_hints
 
 import psutil
 import pytest
@@ -368,8 +366,7 @@ def test_everything_after_the_script_belongs_to_it(tail):
 
 
 @pytest.mark.parametrize(
-    "name",
-    [each.name for each in fields(RunOptions) if each.type == "bool" or "[bool" in each.type],
+    "name", [name for name, kind in get_type_hints(RunOptions).items() if kind is bool]
 )
 def test_a_flag_does_not_take_the_script_for_its_value(name):
     command, options = parse_run(f"--{name.replace('_', '-')} train.py --wait 1")

@@ -1,7 +1,5 @@
 """The diagnosis of a machine that cannot connect to the first one."""
 
-from __future__ import annotations
-
 import errno
 import platform
 import socket

@@ -1,7 +1,5 @@
 """What a rank leaves behind when it fails."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Signal handling in the rank supervisor."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

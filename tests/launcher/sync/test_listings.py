@@ -1,7 +1,5 @@
 """The merge of the machines' changes, and the limits of what a folder or a peer may have."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Making a folder equal to a version never costs a file, and objects arrive intact."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

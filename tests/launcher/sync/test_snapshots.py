@@ -1,7 +1,5 @@
 """When the files of one machine count as complete, and which version the machines get."""
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.launcher.processes.progress_file import MachineProgress, Progress

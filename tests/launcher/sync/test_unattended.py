@@ -1,7 +1,5 @@
 """Jobs under `lasgd run --sync` with real launchers on loopback, whose machines come and go."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

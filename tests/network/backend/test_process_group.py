@@ -1,7 +1,5 @@
 """The process group of `lasgd run`, with threads as ranks."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 successful attack would be detected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

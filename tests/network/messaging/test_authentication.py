@@ -1,7 +1,5 @@
 """Connection floods against an authenticated server, and errors on the authentication thread."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

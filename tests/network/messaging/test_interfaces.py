@@ -1,7 +1,5 @@
 """Selection of the address that a host advertises to other ranks."""
 
-from __future__ import annotations
-
 import socket
 
 import psutil

@@ -2,8 +2,6 @@
 and an address.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.network.messaging.interfaces import machine_id

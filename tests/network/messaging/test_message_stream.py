@@ -2,8 +2,6 @@
 virtual time.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

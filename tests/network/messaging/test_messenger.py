@@ -1,7 +1,5 @@
 """Messengers and the relay over real ZeroMQ connections on loopback."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

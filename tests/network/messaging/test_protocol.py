@@ -2,8 +2,6 @@
 that names it.
 """
 
-from __future__ import annotations
-
 import ast
 import math
 import time

@@ -1,7 +1,5 @@
 """The addresses that the relay lets processes dial, and its test of silent ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.network.messaging.relay import ECHO, ENVELOPE, HELLO, NO_NAME, Relay

@@ -1,7 +1,5 @@
 """Loading the shared secret, keeping it out of messages, and deriving keys from it."""
 
-from __future__ import annotations
-
 import hashlib
 import tempfile
 

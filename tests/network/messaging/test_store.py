@@ -1,7 +1,5 @@
 """The authenticated store's operations, limits, and handling of unauthenticated clients."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

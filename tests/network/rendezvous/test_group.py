@@ -1,7 +1,5 @@
 """Static and elastic runs use the same group and the same transport factory."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """How ranks without a launcher find each other: through a store that rank 0's process hosts."""
 
-from __future__ import annotations
-
 import gc
 import socket
 from collections.abc import Callable

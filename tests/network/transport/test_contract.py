@@ -1,7 +1,5 @@
 """The contract, over the scripted network, torch.distributed's Gloo and ZeroMQ."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed as dist

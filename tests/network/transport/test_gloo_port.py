@@ -2,8 +2,6 @@
 detected.
 """
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

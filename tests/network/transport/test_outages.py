@@ -1,7 +1,5 @@
 """A fixed group waits through an outage that closes its connections, but not after an exit."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

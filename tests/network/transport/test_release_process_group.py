@@ -1,7 +1,5 @@
 """A process group is let go of while a collective is on its way: the process must go on."""
 
-from __future__ import annotations
-
 import pytest
 
 from training_runs import Command, running

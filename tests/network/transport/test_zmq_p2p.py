@@ -2,8 +2,6 @@
 ZeroMQ's rejects.
 """
 
-from __future__ import annotations
-
 import pytest
 import torch
 

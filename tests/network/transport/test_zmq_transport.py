@@ -1,7 +1,5 @@
 """What the encrypted transport does beyond the contract, and when it is chosen."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

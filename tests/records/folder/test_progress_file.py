@@ -1,7 +1,5 @@
 """The current state of a run, and its history."""
 
-from __future__ import annotations
-
 import math
 
 from lasgd.records.folder.progress import ProgressWriter, read_state

@@ -1,7 +1,5 @@
 """Files of a run: whole or not at all, and read back with clear errors."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """Whether the run in a folder is in progress, has ended or has crashed."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

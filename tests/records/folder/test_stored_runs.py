@@ -4,8 +4,6 @@ stored/ has what the programs of stored_runs.py have written in each format. In 
 has the options that were removed later.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

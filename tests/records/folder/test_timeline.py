@@ -1,7 +1,5 @@
 """The trace of each rank's computation and communication."""
 
-from __future__ import annotations
-
 import pytest
 
 from lasgd.errors import MalformedMessageError

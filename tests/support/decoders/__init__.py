@@ -2,8 +2,6 @@
 tests run them.
 """
 
-from __future__ import annotations
-
 from decoders import checkpoints, exchanges, network, rounds
 from decoders.target import Target
 

@@ -1,7 +1,5 @@
 """The fuzz target for the contents of a checkpoint that another rank has sent."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 from collections import Counter

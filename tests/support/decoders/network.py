@@ -3,8 +3,6 @@
 No input reaches a socket.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import contextlib

@@ -1,7 +1,5 @@
 """Fuzz targets for what ranks exchange around rounds: status, run state, codes and tensors."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Iterator

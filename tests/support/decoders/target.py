@@ -4,8 +4,6 @@ An input is a sequence of messages, each of which consists of frames. Separators
 that byte-level mutations can add and remove them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import logging
@@ -127,7 +125,7 @@ def _mutate_frame(frame: bytes, generator: random.Random) -> bytes:
     try:
         root = [json.loads(frame.decode())]
         container, key = _choose_place(root, generator)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         at = generator.randrange(len(frame) + 1)
         return (
             frame[:at]

@@ -3,8 +3,6 @@
 Putting one back must break an invariant, or the checks are too weak.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ that meets a partition waits until that has healed, and messages take the relay 
 the direct way is cut.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections import Counter, deque

@@ -5,8 +5,6 @@ Faults are signals, and their times count from the first step. Beyond the invari
 the exit code of every command is checked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import json

@@ -6,8 +6,6 @@ python -m faults.real_process rank FOLDER MACHINE
     trains, and writes its events to FOLDER/history
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

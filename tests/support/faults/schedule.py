@@ -1,7 +1,5 @@
 """Draws a cluster, the settings of a run and a sequence of faults from a seed."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Runs any training script in virtual time, with the real `attach` and real rounds."""
 
-from __future__ import annotations
-
 import functools
 import tempfile
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ of the lighthouse is the library's own code. Only the sockets (network.py), the 
 (virtual_modules.py) and the launchers (this module) are simulated.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -5,8 +5,6 @@ The library is not changed and does not know of it. Files are real, but `os.fsyn
 disk is full.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import errno

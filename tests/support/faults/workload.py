@@ -7,8 +7,6 @@ that value, and no wire format turns a zero into anything else. So the nonzero e
 of steps that a model holds. Such sets are integers with one bit per step.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import math

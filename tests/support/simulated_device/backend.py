@@ -3,8 +3,6 @@
 Everything that depends on the binary layout of `TORCH_VERSION` is in this file.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import sys

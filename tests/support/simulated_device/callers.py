@@ -4,8 +4,6 @@ Tests run several ranks in one real process, as threads or as greenlets. Each of
 context variables, so it can declare for which process it stands.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ The counters are "launches", "synchronizations", "to_host_bytes", "to_device_byt
 "allocated_bytes". Every blocking call is a synchronization, whether or not work is pending.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -1,7 +1,5 @@
 """Records what could corrupt data or crash on a real device."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections import Counter

@@ -9,8 +9,6 @@ The host's own accesses cannot be intercepted, so they are found by their effect
 Callers hold the device's lock.
 """
 
-from __future__ import annotations
-
 import ctypes
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Installs the device in this process, or in the processes that it starts."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs an operator on the device: checks it, accounts for it, and calls the CPU kernel."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """How many kernels a real device launches for an operator on lists of tensors."""
 
-from __future__ import annotations
-
 import math
 
 from torch import Tensor

@@ -1,7 +1,5 @@
 """Device memory and pinned memory, both of which are host memory that is accounted for."""
 
-from __future__ import annotations
-
 import weakref
 from dataclasses import dataclass
 

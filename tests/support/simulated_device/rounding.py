@@ -4,8 +4,6 @@ A rounding takes an operator's name and its arguments as CPU tensors. It returns
 `NotImplemented` to leave the operator to the CPU kernel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The properties of this process's device."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

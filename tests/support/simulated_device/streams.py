@@ -1,7 +1,5 @@
 """Streams and events, with the interfaces of `torch.Stream` and `torch.Event`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 

@@ -8,8 +8,6 @@ algorithm.
 Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer or Send.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
@@ -211,6 +209,6 @@ Request = (
 )
 # None, AllReduceResult, FailedResponse, ReceivedMessage or StopResponse, depending on the request
 Answer = Any
-Requests = Generator[Request, Answer, None]
+Requests = Generator[Request, Answer]
 """The type of an algorithm's coroutine: a generator that yields requests and receives their
 responses."""

@@ -5,8 +5,6 @@
 The rank's contribution x + r stays as it is, so the next merge gives its own progress back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 import torch

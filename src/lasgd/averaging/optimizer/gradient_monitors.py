@@ -5,8 +5,6 @@ ClippingMonitor    by how much clipping shortens the steps of SGD
 GradientCounter    how often a parameter has a gradient
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import statistics

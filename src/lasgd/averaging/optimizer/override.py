@@ -4,8 +4,6 @@ averaging/update_rule/hyperparameters.py computes the values. See
 docs/explanation/algorithms.md#why-this-rule.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any

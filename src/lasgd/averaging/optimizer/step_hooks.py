@@ -1,13 +1,11 @@
 """Optimizer hooks that detect the step boundaries of a training loop."""
 
-from __future__ import annotations
-
 import functools
 import gc
 import warnings
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch import Tensor
@@ -19,8 +17,6 @@ from lasgd.system.devices import HostCopy
 
 WARN_AFTER_STEPS = 1000
 """This many optimizer steps on one batch suggest that the loop no longer marks its iterations."""
-
-Batch = TypeVar("Batch")
 
 
 class WriteObserver(Protocol):
@@ -92,7 +88,7 @@ class OptimizerHooks:
             # part of the step. So its post hooks run after ours, and its pre hooks before.
             _move_hooks_last(post_hook, are_ours=False)
 
-    def iterate(self, batches: Generator[Batch, None, None]) -> Iterator[Batch]:
+    def iterate[Batch](self, batches: Generator[Batch]) -> Iterator[Batch]:
         """Yields from `batches`, and ends each batch's iteration before it requests the next."""
         self.end_step()  # an earlier loop may have been left with `break`
         for optimizer in self._optimizers:

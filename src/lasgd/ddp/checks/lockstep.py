@@ -9,15 +9,13 @@ rank may be further along than another, but it is never ahead in one kind of cal
 another. That holds whenever the two positions were taken, so a comparison needs no timing.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading
 import time
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Literal, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -146,7 +144,6 @@ Checksums = Sequence[tuple[int, int]]
 """The index and the checksum of each tensor that has changed."""
 Projection = tuple[Count, Count, Annotated[str, Meta(pattern="^[0-9a-f]{1004}$")]]
 """A pass, a number of parameters, and the projection of their gradients in bfloat16 (norms.py)."""
-T = TypeVar("T")
 
 
 Kind = Literal["exact", "averaged", "switch"]
@@ -203,7 +200,7 @@ class Status(NamedTuple):
     """Where a rank has made no progress for some time. Any rank may send that."""
 
 
-class Collator(Generic[T]):
+class Collator[T]:
     """Lines up the values that all leaders send in the same order, but in different statuses.
 
     A GPU's results reach the host after a varying number of passes.

@@ -7,8 +7,6 @@ projection of its gradient. Projections keep norms, and that of the mean is the 
 Source: M. Charikar, K. Chen, M. Farach-Colton, "Finding frequent items in data streams" (2002).
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

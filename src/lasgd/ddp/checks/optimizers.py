@@ -3,8 +3,6 @@
 A DDP wrapper is never given the optimizers, so they are searched among all objects of the process.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections import deque

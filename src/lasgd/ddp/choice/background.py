@@ -1,7 +1,5 @@
 """Averages the wrappers of a DDP program in the background, from one switch to the next."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import time

@@ -1,7 +1,5 @@
 """Makes the weights and the optimizer state of the replicas equal, for a return to exact steps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Keeps torch.distributed.checkpoint from mixing the replicas."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from typing import Any

@@ -16,8 +16,6 @@ Any rank may pause alone, so the `Board` has a thread for these messages outside
     LEFT     to both         the sender has stopped averaging
 """
 
-from __future__ import annotations
-
 import math
 import struct
 import threading
@@ -346,7 +344,7 @@ class PausingRunState(RunState):
         self.completed = target if self._counted >= self.round_format.controller.fragments else 0
         if self.completed:
             offers = (table[:, WANTED] == target) & (table[:, HAS_STATISTICS] > 0)
-            self.offering = [self.members[row] for row in offers.nonzero()[0]]
+            self.offering = [self.members[row] for row in np.flatnonzero(offers).tolist()]
 
     def _is_urgent(self, table: np.ndarray) -> bool:
         return bool(_find_reached(table))

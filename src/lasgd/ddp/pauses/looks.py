@@ -5,8 +5,6 @@ or a move to another device. GANs, teachers and moving averages look in every st
 by its call stack: one from a place that keeps recurring is no pause. A validation has another one.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import os

@@ -4,8 +4,6 @@ A pause never raises a failure of the averaging, because that would cost the che
 program saves when another rank has crashed. The next pass reports the failure.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 import time
@@ -98,7 +96,9 @@ class Pauses:
     def now(self) -> Moment:
         """How far the training has come."""
         steps = map(self._watch.count_steps, self._averager.optimizers)
-        return Moment(self.board.position, tuple(map(operator.sub, steps, self._first_steps)))
+        return Moment(
+            self.board.position, tuple(map(operator.sub, steps, self._first_steps, strict=True))
+        )
 
     def _find_copies(self) -> dict[Tensor, Mapping[int, Tensor]]:
         """Returns for each averaged tensor where the model keeps the mean of each source."""

@@ -1,7 +1,5 @@
 """Collects the statistics of a DDP run, and describes them to the user."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import time
@@ -206,11 +204,12 @@ class Monitor:
         shares, _ = self.account.read_shares()
         computing, rounds, pauses, slower, calls = (f"{100 * n:.0f} %" for n in shares.values())
         per_step = self.account.collectives / max(1, self.totals.averaged_steps)
+        scaler = ", and that of its GradScaler" if self.account.has_scaler else ""
         line = (
             f"the averaged steps have spent {computing} of their time computing, {rounds} on "
             f"lasgd's rounds, {pauses} in pauses, {slower} waiting for slower ranks, and {calls} "
             f"in the program's own collectives ({round(per_step, 1):g} per step"
-            f"{', and that of its GradScaler' * self.account.has_scaler})"
+            f"{scaler})"
         )
         return ". ".join([line, *self._find_remedies()])
 

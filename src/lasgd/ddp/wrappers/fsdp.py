@@ -1,7 +1,5 @@
 """`lasgd.fully_shard`, which shards within each machine, and averages between the machines."""
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence

@@ -7,8 +7,6 @@
 See docs/explanation/sharding.md.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 import weakref

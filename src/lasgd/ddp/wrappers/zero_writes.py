@@ -1,7 +1,5 @@
 """Makes a write to ZeRO-3's parameters reach the ranks that it would reach in the plain program."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -84,7 +82,9 @@ def _exit(gathered: Any, original: Callable, *exception: Any) -> None:
     # DeepSpeed also passes a `modifier_rank` to read or save a model, and averaged replicas differ.
     earlier = [each.clone() for each in shards]
     original(gathered, *exception)
-    is_equal = torch.tensor(list(map(torch.equal, shards, earlier)), device=grid.device).int()
+    is_equal = torch.tensor(
+        list(map(torch.equal, shards, earlier, strict=True)), device=grid.device
+    ).int()
     dist.broadcast(is_equal, grid.ranks[machine], grid.column)
     written = []
     for shard, values, is_unchanged in zip(shards, earlier, is_equal.tolist(), strict=True):

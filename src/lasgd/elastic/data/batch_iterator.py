@@ -1,14 +1,12 @@
 """Implements `Averaging.batches` and `Averaging.epochs`, which iterate until the budget is used."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math
 import time
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.averaging.interface.status import RankCounters
@@ -18,8 +16,6 @@ from lasgd.elastic.progress.ranges import count
 from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count
-
-Batch = TypeVar("Batch")
 
 WARN_AFTER_BATCHES = 256
 """The number of batches without a step after which to warn that the loop may be stepping an
@@ -199,7 +195,7 @@ class BatchIterator:
 
     # Batches
 
-    def batches(self, loader: Iterable[Batch]) -> Generator[Batch, None, None]:
+    def batches[Batch](self, loader: Iterable[Batch]) -> Generator[Batch]:
         """Yields batches from `loader`, restarting it as needed, until the epoch or run ends."""
         if self._is_exhausted:
             self._warn_of_empty_loop()
@@ -238,7 +234,7 @@ class BatchIterator:
             return self._is_epoch_over
         return self._is_over or not self.shared.has_batch(self._epoch_end_position)
 
-    def _source(self, loader: Any) -> Generator[Any, None, None]:
+    def _source(self, loader: Any) -> Generator[Any]:
         """Returns the batches of `loader` up to the end of the epoch."""
         shared = self.shared
         sampler = find_sampler(loader)
@@ -262,13 +258,13 @@ class BatchIterator:
             self._repeated.resume(loader, self._run_state.resumed_samples, self._epochs_done)
         return self._repeated_batches(loader)
 
-    def _repeated_batches(self, loader: Any) -> Generator[Any, None, None]:
+    def _repeated_batches(self, loader: Any) -> Generator[Any]:
         while not self._is_epoch_over:
             yield self._repeated.next_batch(loader)
 
     def _shared_batches(
         self, shared: SharedData, loader: Any, sampler: ElasticSampler
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         def is_over() -> bool:
             if self._epoch_end_position == math.inf:  # with a time budget, epochs end by progress
                 return self._is_epoch_over

@@ -5,8 +5,6 @@
 ElasticSampler.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import logging
@@ -96,7 +94,7 @@ class ElasticSampler(DistributedSampler):
 
     def load(
         self, loader: DataLoader[Any], draws: Iterable[Ranges], part: int = 0, parts: int = 1
-    ) -> Generator[tuple[Any, int], None, None]:
+    ) -> Generator[tuple[Any, int]]:
         """Yields the batch of `loader` for each of the `draws`, and the size of that draw.
 
         A draw is the positions for one step. It is split into `parts` equal parts, and the batch

@@ -1,18 +1,13 @@
 """Gives each rank different random numbers inside its training loop, and equal numbers outside."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
-from typing import TypeVar
 
 import numpy as np
 import torch
 
 BaseSeeds = tuple[int, int, list[int]]
 """Values from the torch, `random` and NumPy generators, from which new seeds are derived."""
-
-T = TypeVar("T")
 
 
 class RunSeeds:
@@ -26,7 +21,7 @@ class RunSeeds:
         self._rank = rank
         self._initial: BaseSeeds | None = _peek_seeds()  # None once the run has ended
 
-    def iterate(self, loop: Iterator[T]) -> Iterator[T]:
+    def iterate[T](self, loop: Iterator[T]) -> Iterator[T]:
         """Yields from `loop`, during which this rank has its own random numbers."""
         outer = _peek_seeds()
         if self._initial and self._rank != 0:

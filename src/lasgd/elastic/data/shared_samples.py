@@ -6,8 +6,6 @@ checkpoints. A position is first drawn, then yielded to the training loop, and m
 the next optimizer step.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import zlib
@@ -305,7 +303,7 @@ class SharedData:
 
     def batches(
         self, loader: DataLoader[Any], sampler: ElasticSampler, position: int, end: float
-    ) -> Generator[Any, None, None]:
+    ) -> Generator[Any]:
         """Yields this rank's batches from `position` until `end` or the end of the epoch."""
         cursor = self.cursor
         assert cursor is not None

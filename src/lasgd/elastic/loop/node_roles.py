@@ -3,8 +3,6 @@
 `wait_role` chooses it from the way in which the model is wrapped.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ The script's `Averaging` owns a `TrainingRun`, which owns the `Averager`. It add
 data, the members and the end of the run.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import logging
@@ -23,7 +21,7 @@ from lasgd.averaging.averager import Averager
 from lasgd.averaging.interface.status import Health, IntervalCallback, RankCounters
 from lasgd.averaging.optimizer.step_hooks import OptimizerHooks
 from lasgd.averaging.round_options import RuleOptions
-from lasgd.elastic.data.batch_iterator import Batch, BatchIterator, LoopPosition
+from lasgd.elastic.data.batch_iterator import BatchIterator, LoopPosition
 from lasgd.elastic.data.seeding import RunSeeds, reseed_after_resume
 from lasgd.elastic.data.shared_samples import SharedData
 from lasgd.elastic.loop.ending import RunEnding
@@ -341,7 +339,7 @@ class TrainingRun:
 
     # The training loop
 
-    def batches(self, loader: Iterable[Batch]) -> Iterator[Batch]:
+    def batches[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Implements `Averaging.batches`."""
         self._checks.begin_loop()
         return self._seeds.iterate(self._hooks.iterate(self.loop.batches(loader)))

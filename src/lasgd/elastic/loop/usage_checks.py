@@ -5,8 +5,6 @@ follow local steps, of ranks that train on the same batches, and of ranks whose 
 because they are faster.
 """
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, cast

@@ -3,8 +3,6 @@
 Real and simulated runs both build their records here.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Emulates slow links without root, by padding collectives and messages with sleep."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

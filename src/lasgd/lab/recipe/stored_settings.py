@@ -1,7 +1,5 @@
 """Writes the settings.json of a run, and reads that of any earlier version."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -9,21 +9,17 @@ proportion to the windows. A message's weight grows in the same way. Source: RFC
 Paxson, Blanton (2009), TCP Congestion Control, section 3.1.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from lasgd.errors import InternalError
 from lasgd.lab.emulation.cluster.network_model import LinkId, NetworkModel
 
-Link = TypeVar("Link", bound=Hashable)
 
-
-def max_min_rates(
+def max_min_rates[Link: Hashable](
     flows: Sequence[Sequence[Link]],
     capacities: Mapping[Link, float],
     weights: Sequence[float] | None = None,

@@ -1,7 +1,5 @@
 """The CPU time of communication, and how DDP overlaps its all-reduces with the backward pass."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,22 +1,19 @@
 """The agent, which runs the ranks of one machine and keeps the first machine informed."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from abc import ABC, abstractmethod
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Generic
 
-from lasgd.launcher.control.heartbeat import Heartbeat, Report, Status
+from lasgd.launcher.control.heartbeat import Heartbeat, MachineReport, RunStatus
 from lasgd.launcher.processes.supervisor import ProcessSupervisor, RankExit, StopRules
 from lasgd.network.messaging.secret import Secret
 from lasgd.system.host import usable_cores
 from lasgd.system.launcher_protocol import STATE_FILE
 
 
-class Agent(ABC, Generic[Report, Status]):
+class Agent[Report: MachineReport, Status: RunStatus](ABC):
     """Connects a process supervisor with a heartbeat. A subclass says what a failure restarts.
 
     Only the main thread may use it.

@@ -3,13 +3,11 @@
 Each agent always has a request open. The request is its heartbeat, and the reply is the status.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading
 import time
-from typing import Annotated, Any, ClassVar, Generic, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -81,17 +79,15 @@ class RunStatus(Struct, frozen=True, omit_defaults=True):
         return self.has_started, self.has_ended, self.exit_code is not None
 
 
-Report = TypeVar("Report", bound=MachineReport)
-Status = TypeVar("Status", bound=RunStatus)
-
-
-def first_report(kind: type[Report], connection: str = "", host: str = "", **fields: Any) -> Report:
+def first_report[Report: MachineReport](
+    kind: type[Report], connection: str = "", host: str = "", **fields: Any
+) -> Report:
     """Returns the report with which this machine joins, by default with a new connection ID."""
     place = hashlib.sha256(os.fsencode(f"{host_name()} {os.getcwd()}")).hexdigest()
     return kind(connection or os.urandom(8).hex(), host or host_name(), place, **fields)
 
 
-class Heartbeat(Generic[Report, Status]):
+class Heartbeat[Report: MachineReport, Status: RunStatus]:
     """Keeps a request open on a background thread, from `start` to `close`.
 
     That thread and the caller's both replace `status`, `heard_s` and `error`.

@@ -1,17 +1,14 @@
 """The first machine's service, which collects the reports of all agents and answers them."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import Generic
 
 import msgspec
 
 from lasgd.errors import MalformedMessageError
-from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S, Report, RunStatus
+from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S, MachineReport, RunStatus
 from lasgd.network.messaging.key_value_service import ReplyCallback, RequestRejected
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION, decode, decode_text, encode
 
@@ -19,7 +16,7 @@ MAX_MACHINES = 1024
 
 
 @dataclass
-class Machine(Generic[Report]):
+class Machine[Report: MachineReport]:
     """What the registry knows about the agent of one connection."""
 
     report: Report
@@ -35,7 +32,7 @@ class Machine(Generic[Report]):
         return self.is_connected and self.report.state == "running"
 
 
-class MachineRegistry(ABC, Generic[Report]):
+class MachineRegistry[Report: MachineReport](ABC):
     """Tracks which machines respond, and what they have reported. A subclass decides the outcome.
 
     It runs on the store server's thread. After a restart, it is rebuilt from the reports.
@@ -57,10 +54,10 @@ class MachineRegistry(ABC, Generic[Report]):
     def _status_for(self, report: Report) -> RunStatus:
         """Returns the reply to the sender of `report`."""
 
-    def _on_change(self, machine: Machine[Report], report: Report, now_s: float) -> None:
+    def _on_change(self, machine: Machine[Report], report: Report, now_s: float) -> None:  # noqa: B027
         """Called for each report that is not outdated, before it is stored in `machine`."""
 
-    def _on_disconnection(self, machine: Machine[Report], reason: str) -> None:
+    def _on_disconnection(self, machine: Machine[Report], reason: str) -> None:  # noqa: B027
         """Called before a connected `machine` begins to count as absent."""
 
     def handle_request(self, operation: str, arguments: list[bytes], reply: ReplyCallback) -> None:
@@ -133,7 +130,7 @@ class MachineRegistry(ABC, Generic[Report]):
         machine.is_connected = False
 
 
-def _decode_report(payload: bytes, schema: type[Report]) -> Report:
+def _decode_report[Report: MachineReport](payload: bytes, schema: type[Report]) -> Report:
     try:
         return decode(payload, "an agent", "its report", schema=schema)
     except MalformedMessageError as error:

@@ -3,8 +3,6 @@
 The functions are pure. docs/explanation/launcher.md#elastic-runs explains the rules.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Programs import these functions by name, so they are replaced as soon as PyTorch
 replacement calls the original unless the process group has lasgd's backend.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

@@ -1,8 +1,6 @@
 """The handle of a collective, and the queue that runs collectives in order."""
 
 # pyright: reportIncompatibleMethodOverride=false
-from __future__ import annotations
-
 import inspect
 import os
 import sys
@@ -10,16 +8,13 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from datetime import timedelta
-from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-T = TypeVar("T")
 
-
-def uncompiled(cls: type[T]) -> type[T]:
+def uncompiled[T](cls: type[T]) -> type[T]:
     """Keeps torch.compile from tracing the methods of a class.
 
     C++ code calls them also within a compiled function, where tracing them fails.

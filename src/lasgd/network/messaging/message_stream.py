@@ -9,8 +9,6 @@ slow receiver is never sent anything twice. An acknowledgement waits for the nex
 direction, unless the sender asks for a reply.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import struct

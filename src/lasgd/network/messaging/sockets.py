@@ -1,7 +1,5 @@
 """Parses and formats addresses, and opens listening TCP sockets."""
 
-from __future__ import annotations
-
 import socket
 
 MAX_PORT = 65535

@@ -4,14 +4,12 @@
 transport between them. `StaticRendezvous` is the implementation for a fixed set of ranks.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
@@ -150,9 +148,6 @@ class StaticRendezvous(Rendezvous):
     def wait_initial(self, deadline_s: float) -> Transport:
         """Returns the transport, which is connected already."""
         return self._transport
-
-
-T = TypeVar("T")
 
 
 class RankGroup:
@@ -306,7 +301,7 @@ class RankGroup:
         self.rendezvous.expel(error.culprit)
         self.abort()
 
-    def wait_retrying(self, step: Callable[[], T], timeout_s: float) -> T:
+    def wait_retrying[T](self, step: Callable[[], T], timeout_s: float) -> T:
         """Calls the collective function `step`.
 
         If a rank is lost, an elastic run retries, and a static run raises PeerError.
@@ -337,7 +332,7 @@ class RankGroup:
                 self._disconnect()
                 self._begin_generation(self.rendezvous.wait_initial(deadline_s))
 
-    def _wait_final_step(self, step: Callable[[], T], timeout_s: float) -> T:
+    def _wait_final_step[T](self, step: Callable[[], T], timeout_s: float) -> T:
         """Calls `step` after training, once all members have completed the previous step.
 
         If a rank is lost, a step may succeed on some members only. Those members repeat the step,
@@ -429,7 +424,7 @@ class RankGroup:
             self._disconnect(reason)
             self.rendezvous.close()
 
-    def _run(self, collective: Callable[..., T], *arguments: object) -> T:
+    def _run[T](self, collective: Callable[..., T], *arguments: object) -> T:
         """Runs a collective. If it fails, the generation ends, since the ranks are out of sync."""
         try:
             return collective(*arguments)

@@ -7,8 +7,6 @@ TCPStore is not authenticated, so the secret comes from LASGD_SECRET or, on a si
 file that only the user can read.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import ipaddress
@@ -21,9 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TypeVar
 
-import torch
 import torch.distributed as dist
 
 from lasgd.errors import ConfigurationError, PeerError
@@ -53,8 +49,6 @@ from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.selection import create_messenger
 from lasgd.system.host import HAS_FULL_TCP_STORE
 from lasgd.system.torch_distributed import gloo_build, has_default_group, require_gloo
-
-T = TypeVar("T")
 
 STORE_TIMEOUT_S = 3.0
 """How long a request to torch's store may take."""
@@ -270,7 +264,7 @@ class _StoreDiscovery:
         )
 
 
-def _call_with_timeout(function: Callable[[], T], timeout_s: float) -> T:
+def _call_with_timeout[T](function: Callable[[], T], timeout_s: float) -> T:
     """Calls `function` on a daemon thread. Raises its exception, or TimeoutError.
 
     TCPStore blocks indefinitely, regardless of its timeout, if the server's process is suspended.
@@ -337,8 +331,6 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> di
             if listener is not None:
                 fd = listener.detach()  # TCPStore takes ownership
         timeout = timedelta(seconds=timeout_s)
-        # The libuv server of older releases cannot use a given socket.
-        uses_libuv = HAS_FULL_TCP_STORE and (fd is None or torch.__version__ >= "2.8")
         return dist.TCPStore(
             host,
             port,
@@ -348,7 +340,7 @@ def _connect_bootstrap_store(rank: int, world_size: int, timeout_s: float) -> di
             wait_for_workers=False,
             multi_tenant=True,
             master_listen_fd=fd,
-            use_libuv=uses_libuv,
+            use_libuv=HAS_FULL_TCP_STORE,
         )
 
     try:

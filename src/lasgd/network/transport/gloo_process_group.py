@@ -4,19 +4,16 @@
 `TorchStore`.
 """
 
-from __future__ import annotations
-
 import atexit
 import hmac
 import logging
-import math
 import os
 import re
 import threading
 import time
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -64,17 +61,11 @@ def listen(address: str, retries: int = 3) -> tuple[Any, Callable[[], None]]:
     return device, block_ports
 
 
-T = TypeVar("T")
-
 CLOSE_TIMEOUT_S = 1.0
 """The maximum time to wait for the connections to close."""
 
 EXIT_TIMEOUT_S = 10.0
 """The maximum time to wait at process exit for a pending collective of a closed group."""
-
-OBEYS_TIMEOUTS = torch.__version__ >= "2.10"
-"""Whether Gloo is known to apply the timeout of a collective, which it counts from the latest
-progress. In PyTorch 2.6, Gloo uses the timeout with which the group has connected."""
 
 
 class GlooProcessGroup:
@@ -127,7 +118,7 @@ class GlooProcessGroup:
         if received.tolist() != proofs:
             raise RuntimeError("a client without this run's secret has connected instead of a rank")
 
-    def start(self, collective: Callable[[Any], T], operation: str, timeout_s: float) -> T:
+    def start[T](self, collective: Callable[[Any], T], operation: str, timeout_s: float) -> T:
         """Starts a collective by calling `collective(gloo)`, which must not keep `gloo` alive.
 
         If Gloo raises an error, closes the connections and raises PeerError.
@@ -149,11 +140,10 @@ class GlooProcessGroup:
 
         Raises PeerError.
         """
-        deadline_s = math.inf if OBEYS_TIMEOUTS else begin_s + timeout_s
         done_s = []
         try:
             for work in works:
-                self.wait_done(work, deadline_s)
+                self.wait_done(work)
                 done_s.append(time.perf_counter())
         except RuntimeError as error:
             raise self.failure(
@@ -174,7 +164,7 @@ class GlooProcessGroup:
             "if the link is slow; see docs/how-to/troubleshooting.md#silent-rank"
         )
 
-    def wait_done(self, work: dist.Work, deadline_s: float = math.inf) -> None:
+    def wait_done(self, work: dist.Work) -> None:
         """Waits for one collective.
 
         Raises RuntimeError if it times out or another rank reports a failure.
@@ -193,8 +183,6 @@ class GlooProcessGroup:
                 # of the run, no lighthouse is left to report that.
                 if self._has_left or self.peers.has_failure() or is_run_over():
                     raise RuntimeError("another rank has failed") from None
-                if time.perf_counter() > deadline_s:
-                    raise
 
     def leave(self) -> None:
         """Closes the connections. Idempotent."""

@@ -5,13 +5,11 @@ the ranks choose Gloo. A rank that fails or leaves sends a notice to all others,
 not wait for a timeout. Timeouts count the time in which no data has moved.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,8 +18,6 @@ from lasgd.errors import PeerError, format_ranks
 from lasgd.network.messaging.message_stream import Message, Priority
 from lasgd.network.messaging.messenger import KEEPALIVE_S, Contact, LinkStatus, Messenger
 from lasgd.network.messaging.protocol import decode_text
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.1
 TIMEOUT_ROUND_TRIPS = 10
@@ -153,7 +149,7 @@ class Peers:
         """Contributes `value` to the other ranks' `wait_exchange` on `topic`, without waiting."""
         self.send(self.others, f"topic {topic}", [value], Priority.CONTROL)
 
-    def _wait(self, peer: int, poll: Callable[[float], T | None]) -> T:
+    def _wait[T](self, peer: int, poll: Callable[[float], T | None]) -> T:
         """Returns the first true result of `poll(seconds)`, which depends on `peer`."""
         begin_s = time.perf_counter()
         while not (result := poll(POLL_INTERVAL_S)):

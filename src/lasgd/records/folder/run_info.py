@@ -21,8 +21,6 @@ snapshots/         model snapshots to evaluate, which are deleted when the run h
 versions.py lists the versions of these files.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import json
@@ -32,7 +30,7 @@ import platform
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError
 
@@ -51,7 +49,6 @@ PROGRESS_FILE = "progress.jsonl"
 STATE_FILE = "status.json"
 SETTINGS_FILE = "settings.json"
 
-RecordT = TypeVar("RecordT", bound=BaseModel)
 Status = Literal["finished", "failed", "interrupted"]
 LinkEmulation = Literal["none", "namespaces", "user space", "virtual"]
 
@@ -233,7 +230,7 @@ def read_run(out: Path) -> RunRecord:
     return read_record(out / "run.json", RunRecord)
 
 
-def read_record(path: Path, schema: type[RecordT]) -> RecordT:
+def read_record[RecordT: BaseModel](path: Path, schema: type[RecordT]) -> RecordT:
     """Reads a JSON file. Raises ConfigurationError if it is missing or does not match `schema`."""
     try:
         return schema.model_validate(read_versioned(path))

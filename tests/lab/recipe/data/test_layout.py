@@ -1,7 +1,5 @@
 """Datasets without a complete validation split: images are held out, and classes may be missing."""
 
-from __future__ import annotations
-
 import shutil
 import tarfile
 

@@ -2,8 +2,6 @@
 prediction.
 """
 
-from __future__ import annotations
-
 import shutil
 
 import numpy as np

@@ -5,14 +5,11 @@ A condition, the value of --condition, is a list of terms joined by `+`. A term 
 or 4x. docs/reference/commands.md defines the terms.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
-from typing import TypeVar
 
 from lasgd.errors import ConfigurationError, unknown_name_error
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
@@ -143,8 +140,6 @@ def parse_link(text: str, default: Link | None = None) -> Link:
 # Clusters
 
 
-ValueT = TypeVar("ValueT")
-
 PRESETS = {
     "slow": "link=20mbit+step=100ms",
     "straggler": "straggler=last:4x+step=100ms",
@@ -255,7 +250,7 @@ class ClusterSpec:
             initial_window_bytes=INITIAL_WINDOW_FRAMES * mtu_bytes(bandwidth),
         )
 
-    def _by_rank(
+    def _by_rank[ValueT](
         self, term: str, pairs: Sequence[tuple[int, ValueT]], world_size: int
     ) -> dict[int, ValueT]:
         by_rank = {rank % world_size: value for rank, value in pairs if rank < world_size}

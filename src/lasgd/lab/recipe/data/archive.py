@@ -1,7 +1,5 @@
 """Unpacks a tar archive into a cache folder exactly once, even if several ranks request it."""
 
-from __future__ import annotations
-
 import hashlib
 import lzma
 import shutil
@@ -40,8 +38,6 @@ def unpack_cached(archive: Path) -> Path:
 
 
 def _unpack(archive: Path, target: Path) -> None:
-    if not hasattr(tarfile, "data_filter"):
-        raise tarfile.TarError("doing so safely needs Python 3.11.4 or newer")
     # The folder gets its final name only when it is complete.
     temporary = Path(f"{target}.tmp")
     shutil.rmtree(temporary, ignore_errors=True)

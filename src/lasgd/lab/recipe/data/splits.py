@@ -1,7 +1,5 @@
 """Tells the folders of a dataset's splits from those of its classes."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Sequence
