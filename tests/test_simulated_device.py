@@ -71,7 +71,7 @@ def test_the_device_neutral_api_finds_the_device(device):
     assert torch.backends.mps.is_available() == (device.type == "mps")
     assert torch.cuda.is_available() == (device.type == "cuda")
     assert (torch.version.hip is not None) == (settings.kind == "rocm")
-    assert hasattr(torch.get_device_module(device), "Stream") == (device.type != "mps")
+    assert (torch.get_device_module(device).Stream is torch.Stream) == (device.type != "mps")
     assert (torch.Stream(device) == accelerator.current_stream(device)) == (device.type == "mps")
     accelerator.set_device_index(accelerator.current_device_index())
     accelerator.empty_cache()
@@ -308,5 +308,5 @@ def test_a_child_process_gets_the_device_and_logs_its_hazards(tmp_path):
 def test_another_version_of_pytorch_is_refused_with_a_reason(monkeypatch):
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(torch, "__version__", "2.6.0")
-    with pytest.raises(RuntimeError, match=r"needs PyTorch 2\.13, not 2\.6\.0"):
+    with pytest.raises(RuntimeError, match=r"needs PyTorch 2\.16, not 2\.6\.0"):
         simulated_device.install("cuda")

@@ -1,4 +1,4 @@
-"""A strict, simulated accelerator for a CPU build of PyTorch.
+"""A strict, simulated accelerator, which needs no GPU.
 
     device = simulated_device.install("cuda")  # or "rocm", "xpu", "mps"; once per process
     model.to(device)

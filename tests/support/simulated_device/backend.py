@@ -1,4 +1,4 @@
-"""The private interfaces through which a CPU build of PyTorch accepts another device type.
+"""The private interfaces through which PyTorch accepts a simulated device, also in place of CUDA.
 
 Everything that depends on the binary layout of `TORCH_VERSION` is in this file.
 """
@@ -6,24 +6,29 @@ Everything that depends on the binary layout of `TORCH_VERSION` is in this file.
 import ctypes
 import functools
 import sys
+import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
-TORCH_VERSION = "2.13"
+TORCH_VERSION = "2.16"
 
+_IS_ROCM_BUILD = torch.version.hip is not None  # read before "rocm" is simulated
 _DLPACK_DEVICE_TYPES = {"cuda": 2, "mps": 8, "xpu": 14}
 _DLPACK_DEVICE_TYPE_OFFSET = 8
 _PRIVATE_USE_SLOT = 20
 _VTABLE_HEADER_SLOTS = 2
+_VTABLE_HEADER_BYTES = _VTABLE_HEADER_SLOTS * ctypes.sizeof(ctypes.c_void_p)
 _VTABLE_SLOTS = 128
 _AVAILABILITY_SLOTS = (2, 3, 4)  # isBuilt, isAvailable and hasPrimaryContext
 _XPU_DEVICE_FROM_POINTER_SLOT = 13
 
 # These have a kernel for all backends, which either needs the real device or hides the launches.
 _COMPOSITE_OPERATORS = ("copy_", "_to_copy", "convolution", "convolution_backward")
+
+_has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
 
 
 def unavailable_reason() -> str | None:
@@ -32,22 +37,30 @@ def unavailable_reason() -> str | None:
         return "the simulated device needs Linux"
     if not torch.__version__.startswith(f"{TORCH_VERSION}."):
         return f"the simulated device needs PyTorch {TORCH_VERSION}, not {torch.__version__}"
-    if torch._C._has_cuda or torch._C._has_xpu:
-        return "the simulated device needs a CPU build of PyTorch"
+    if torch._C._has_xpu or _IS_ROCM_BUILD:
+        return "the simulated device needs a build of PyTorch for the CPU or for CUDA"
     return None
 
 
 def register(device: torch.device, make_kernel: Callable[..., Callable[..., object]]) -> None:
     """Makes `device` usable, with the kernel `make_kernel(operator)` for each operator."""
+    _hide_real_cuda()
     _register_device_guard(device)
     _report_as_available(device)
     dispatch_key = device.type.upper()
     library = torch.library.Library("aten", "IMPL")
     _keep_forever(library)
-    for operator in _operators_without_kernel(dispatch_key):
-        library.impl(operator, make_kernel(operator), dispatch_key)
-    if device.type != "cuda":
-        for key in (dispatch_key, f"Autograd{dispatch_key}"):
+    both_keys = dispatch_key, f"Autograd{dispatch_key}"
+    with warnings.catch_warnings(action="ignore"):  # about replacing the real kernels for CUDA
+        for name, operator in _operators():
+            is_real = _has_kernel(name, dispatch_key)
+            if _has_kernel(name, "CompositeImplicitAutograd"):
+                # The CPU has no kernel for the derivative of a fused one.
+                for key in both_keys if is_real else ():
+                    library.impl(operator, operator.decompose, key)
+            elif is_real or _has_kernel(name, "CPU") or _is_composite(operator):
+                library.impl(operator, make_kernel(operator), dispatch_key)
+        for key in both_keys:
             library.impl("scaled_dot_product_attention", _attention, key)
 
 
@@ -102,17 +115,26 @@ def _register_device_guard(device: torch.device) -> None:
     registry[_PRIVATE_USE_SLOT] = None
 
 
-def _report_as_available(device: torch.device) -> None:
-    """Gives the device's stub hooks, which autograd asks, a virtual table that answers yes."""
-    name = f"get{device.type.upper()}Hooks"
+def _hooks_vtable_pointer(device_type: str) -> ctypes.c_void_p:
+    name = f"get{device_type.upper()}Hooks"
     symbol = f"_ZN2at6detail{len(name)}{name}Ev"
     get_hooks = ctypes.CFUNCTYPE(ctypes.c_void_p)((symbol, _torch_library("libtorch_cpu.so")))
-    vtable_pointer = ctypes.c_void_p.from_address(get_hooks())
+    return ctypes.c_void_p.from_address(get_hooks())
 
-    header_bytes = _VTABLE_HEADER_SLOTS * ctypes.sizeof(ctypes.c_void_p)
+
+def _hide_real_cuda() -> None:
+    """Gives a build for CUDA the stub hooks of a build for the CPU, which call no driver."""
+    library = _torch_library("libtorch_cpu.so")
+    stubs = ctypes.c_void_p.in_dll(library, "_ZTVN2at18CUDAHooksInterfaceE")
+    _hooks_vtable_pointer("cuda").value = ctypes.addressof(stubs) + _VTABLE_HEADER_BYTES
+
+
+def _report_as_available(device: torch.device) -> None:
+    """Gives the device's stub hooks, which autograd asks, a virtual table that answers yes."""
+    vtable_pointer = _hooks_vtable_pointer(device.type)
     vtable_type = ctypes.c_void_p * _VTABLE_SLOTS
     vtable = vtable_type.from_buffer_copy(
-        vtable_type.from_address(vtable_pointer.value - header_bytes)
+        vtable_type.from_address(vtable_pointer.value - _VTABLE_HEADER_BYTES)
     )
     _keep_forever(vtable)
 
@@ -126,20 +148,17 @@ def _report_as_available(device: torch.device) -> None:
     _keep_forever(functions)
     for slot, function in functions.items():
         vtable[_VTABLE_HEADER_SLOTS + slot] = ctypes.cast(function, ctypes.c_void_p)
-    vtable_pointer.value = ctypes.addressof(vtable) + header_bytes
+    vtable_pointer.value = ctypes.addressof(vtable) + _VTABLE_HEADER_BYTES
 
 
-def _operators_without_kernel(dispatch_key: str) -> Iterator[torch._ops.OpOverload]:
-    has_kernel = torch._C._dispatch_has_kernel_for_dispatch_key
+def _operators() -> Iterator[tuple[str, torch._ops.OpOverload]]:
     for full_name in torch._C._dispatch_get_all_op_names():
         namespace, _, overload_name = full_name.partition("::")
         name, _, overload = overload_name.partition(".")
-        if namespace != "aten":
-            continue
-        if has_kernel(full_name, dispatch_key) or has_kernel(
-            full_name, "CompositeImplicitAutograd"
-        ):
-            continue
-        is_composite = name in _COMPOSITE_OPERATORS or name.startswith("_foreach")
-        if is_composite or has_kernel(full_name, "CPU"):
-            yield getattr(getattr(torch.ops.aten, name), overload or "default")
+        if namespace == "aten":
+            yield full_name, getattr(getattr(torch.ops.aten, name), overload or "default")
+
+
+def _is_composite(operator: torch._ops.OpOverload) -> bool:
+    name = operator.overloadpacket.__name__
+    return name in _COMPOSITE_OPERATORS or name.startswith("_foreach")
