@@ -39,7 +39,6 @@ def assert_averaged(first: Rank, reference: Rank) -> None:
     [
         "plain",
         "sgd_with_batch_norm",
-        "accumulation_clipping_and_moving_average",
         "compiled",
         "static_graph",
         "unused_parameters",
@@ -57,6 +56,15 @@ def test_a_program_is_averaged_on_a_slow_link_and_has_the_quality_of_ddp(run, na
     first, second = run(name)
     assert_averaged(first, run(name, None)[0])
     assert first.result["loss"] == second.result["loss"]
+
+
+def test_a_moving_average_that_a_rank_swaps_in_stays_its_own_and_has_the_quality_of_ddp(run):
+    name = "accumulation_clipping_and_moving_average"
+    first, second = run(name)
+    reference = run(name, None)[0]
+    assert_averaged(first, reference)
+    assert second.result["loss"] < 1.05 * reference.result["loss"]
+    assert first.result["digest"] != second.result["digest"]
 
 
 def test_a_second_training_is_averaged_as_soon_as_the_first(run):

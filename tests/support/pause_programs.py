@@ -112,7 +112,8 @@ def every_kind_of_look():
         seen["pickle"] = program.evaluate(
             torch.load(io.BytesIO(file.getvalue()), weights_only=False)
         )
-        seen["script"] = program.evaluate(torch.jit.script(program.train(10).module))
+        # PyTorch 2.16 has dropped the public name `torch.jit.script`.
+        seen["script"] = program.evaluate(torch.jit._script.script(program.train(10).module))
         seen["parameters"] = fingerprint(program.train(10).model.parameters())
         program.train(10)
         with torch.inference_mode():
