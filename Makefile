@@ -43,7 +43,7 @@ test-smoke: install  ## the slow tests that are marked `smoke`: a few real runs 
 # Transformers preprocesses images differently if torchvision is installed, so its models are tested both ways.
 test-all: test install .venv/vision windows  ## also frameworks, network namespaces, Wine, the browser and long runs with faults
 	@$(PYTEST) -n 3 --dist worksteal -m slow
-	@PYTHONPATH="$(CURDIR)/tests/cpu_torchvision:$(CURDIR)/.venv/vision" \
+	@PYTHONPATH="$(CURDIR)/.venv/vision" \
 	$(PYTEST) tests/lab/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
 	@$(WINE_PYTEST) -m "not slow or windows" $(WINE_TESTS)
 
@@ -67,7 +67,7 @@ wheel:
 	@$(PYTHON) -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$(WHEELS)" .
 	@rm -rf build
 
-# Next to a CPU build of PyTorch, these can be imported only with tests/cpu_torchvision, so they get their own folder.
+# Their own folder lets the tests run both with and without them.
 .venv/vision: constraints.txt | .venv/installed-dev
 	@rm -rf $@
 	@$(PIP_INSTALL) --no-deps --target $@ timm torchvision

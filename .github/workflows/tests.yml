@@ -21,7 +21,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      # The script installs two environments, each with the CUDA build of PyTorch and its libraries.
+      # The CUDA build of PyTorch and its libraries are large.
       - name: Free disk space
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
       # Network namespaces need root.

@@ -38,10 +38,10 @@ class Trainer:
     def __init__(self, work: Path):
         self.work = work
         self.assets = work / "assets" / type(self).__name__
-        vision = [ROOT / "tests" / "cpu_torchvision", ROOT / ".venv" / "vision"]
+        vision = ROOT / ".venv" / "vision"
         checkouts = [work / "pytorch-image-models", work / "diffusers" / "src", work / "packages"]
         self.variables = {
-            "PYTHONPATH": os.pathsep.join(map(str, [ROOT / "benchmarks", *checkouts, *vision])),
+            "PYTHONPATH": os.pathsep.join(map(str, [ROOT / "benchmarks", *checkouts, vision])),
             "ACCELERATE_USE_CPU": "1",
             "HF_DATASETS_CACHE": str(self.assets / "datasets"),
             "HF_HUB_OFFLINE": "1",

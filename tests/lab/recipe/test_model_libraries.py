@@ -1,8 +1,7 @@
 """Pretrained models of Transformers, timm and torchvision are fine-tuned, and then loaded by their
 own library.
 
-The tests of timm and torchvision are skipped without them; `make test-all` runs them with a CPU
-build of PyTorch.
+The tests of timm and torchvision are skipped without them; `make test-all` runs them.
 """
 
 import json
