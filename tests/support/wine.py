@@ -42,6 +42,11 @@ _MICROSOFT_LIBRARIES = "ucrtbase,vcruntime140,vcruntime140_1,msvcp140,msvcp140_a
 # These would offer to install .NET and a browser, change the user's menus, and debug a crash.
 # With the mount manager, every `os.stat` would ask another process for the volume's number.
 _DISABLED_LIBRARIES = "mscoree,mshtml,winemenubuilder.exe,winedbg.exe,mountmgr.sys"
+# Wine 8 aborts in CopyFile2 and in queries of WMI. `shutil` and `platform` also work without them.
+_STARTUP = """\
+import _winapi; vars(_winapi).pop("CopyFile2", None)
+import sys; sys.modules["_wmi"] = None
+"""
 _WINE_VARIABLES = {
     "WINEPREFIX": str(_PREFIX),
     "WINEDEBUG": os.environ.get("WINEDEBUG", "-all"),
@@ -135,6 +140,7 @@ def install() -> None:
     )
     _run([*_wine(), "wineboot", "--init"], **_WINE_VARIABLES)
     _add_random_number_library()
+    (_BASE / "Lib" / "site-packages" / "wine.pth").write_text(_STARTUP)
     # As for a user, python.exe and lasgd.exe are launchers that start the real interpreter.
     options = ["--system-site-packages", "--without-pip", _VIRTUAL_ENVIRONMENT]
     _run([*_wine(), _BASE / "python.exe", "-m", "venv", *options], **_WINE_VARIABLES)
