@@ -19,6 +19,7 @@ _IS_ROCM_BUILD = torch.version.hip is not None  # read before "rocm" is simulate
 _DLPACK_DEVICE_TYPES = {"cuda": 2, "mps": 8, "xpu": 14}
 _DLPACK_DEVICE_TYPE_OFFSET = 8
 _PRIVATE_USE_SLOT = 20
+_FIRST_NODE_OFFSET = 16  # in an `unordered_map` of libstdc++
 _VTABLE_HEADER_SLOTS = 2
 _VTABLE_HEADER_BYTES = _VTABLE_HEADER_SLOTS * ctypes.sizeof(ctypes.c_void_p)
 _VTABLE_SLOTS = 128
@@ -45,6 +46,7 @@ def unavailable_reason() -> str | None:
 def register(device: torch.device, make_kernel: Callable[..., Callable[..., object]]) -> None:
     """Makes `device` usable, with the kernel `make_kernel(operator)` for each operator."""
     _hide_real_cuda()
+    _hide_ddp_timer()
     _register_device_guard(device)
     _report_as_available(device)
     dispatch_key = device.type.upper()
@@ -127,6 +129,24 @@ def _hide_real_cuda() -> None:
     library = _torch_library("libtorch_cpu.so")
     stubs = ctypes.c_void_p.in_dll(library, "_ZTVN2at18CUDAHooksInterfaceE")
     _hooks_vtable_pointer("cuda").value = ctypes.addressof(stubs) + _VTABLE_HEADER_BYTES
+
+
+class _TimerEntry(ctypes.Structure):
+    """The start of a node of the `std::unordered_map` with DDP's timers, by type of device."""
+
+    _fields_ = (("next", ctypes.c_void_p), ("device_type", ctypes.c_int8))
+
+
+def _hide_ddp_timer() -> None:
+    """Files DDP's timer for CUDA, which records real events, under an unused type of device."""
+    symbol = "_ZN4c10d13TimerRegistryEv"
+    get_registry = ctypes.CFUNCTYPE(ctypes.c_void_p)((symbol, _torch_library("libtorch_cpu.so")))
+    address = ctypes.c_void_p.from_address(get_registry() + _FIRST_NODE_OFFSET).value
+    while address:
+        entry = _TimerEntry.from_address(address)
+        if entry.device_type == int(torch._C._autograd.DeviceType.CUDA):
+            entry.device_type = _PRIVATE_USE_SLOT
+        address = entry.next
 
 
 def _report_as_available(device: torch.device) -> None:

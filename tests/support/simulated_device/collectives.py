@@ -89,7 +89,7 @@ class SimulatedNccl(dist.ProcessGroup):
 def register() -> None:
     """Makes `init_process_group` take the stand-in when a program asks for NCCL."""
     dist.Backend.register_backend(BACKEND, SimulatedNccl, devices=["cuda"])
-    # DDP's own statistics need a timer, which only a build for CUDA has.
+    # DDP's own statistics need a timer, which the simulated device lacks.
     dist.Logger.set_runtime_stats_and_log = lambda logger: None
     initialize = dist.init_process_group
 

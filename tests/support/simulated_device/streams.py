@@ -3,6 +3,8 @@
 import contextlib
 from collections import Counter
 
+import torch
+
 from simulated_device import callers, costs, hazard_log, host_copies, ordering
 from simulated_device.ordering import Clock, Operation
 from simulated_device.state import lock, settings
@@ -29,6 +31,10 @@ class Stream:
     @property
     def device(self):
         return settings.device
+
+    @property
+    def device_type(self) -> int:
+        return int(getattr(torch._C._autograd.DeviceType, settings.device.type.upper()))
 
     @property
     def device_index(self) -> int:

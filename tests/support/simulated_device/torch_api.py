@@ -160,6 +160,7 @@ class _MpsEvent:
 
 
 def _patch_mps() -> None:
+    streams.default_stream()  # the only one, which every later `Stream()` returns
     _replace(torch.mps, Event=_MpsEvent)
     _replace(
         torch._C,
