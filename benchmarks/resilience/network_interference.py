@@ -20,6 +20,7 @@ from emulated_runs import enter_namespace
 from lasgd.lab.emulation.network_namespaces import ShapedNetwork
 
 _SO_ORIGINAL_DST = 80
+_TCP_NOTSENT_LOWAT = 25  # from linux/tcp.h; portable builds of Python lack the name
 
 
 def run_in(network: ShapedNetwork, role: str, *command: str) -> str:
@@ -54,7 +55,7 @@ def bulk_transfers(network: ShapedNetwork, connections: int) -> Iterator[None]:
 
     def prepare(end: socket.socket) -> socket.socket:
         end.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
-        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, len(data))
+        end.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, len(data))
         end.setblocking(False)
         return stack.enter_context(end)
 

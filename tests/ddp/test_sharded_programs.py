@@ -230,16 +230,17 @@ def test_zero_falls_back_to_equal_replicas_on_unlike_data(run):
 @needs_deepspeed
 def test_weights_that_rank_0_loads_during_zero_3_reach_all_machines(run):
     ranks = run("zero_loaded_on_rank_0", LASGD_DDP="averaging")
-    assert ranks[0].result["trained"] != ranks[2].result["trained"]
+    assert ranks[0].result["averaged"] > 0
+    assert ranks[0].result["trained"] == ranks[2].result["trained"] != ranks[2].result["digest"]
     assert_replicas_equal(ranks)
 
 
 # Checkpoints
 
 
-def test_the_process_of_async_save_writes_the_first_machines_replica(run):
+def test_the_process_of_async_save_writes_the_model_that_all_ranks_see(run):
     ranks = run("saved_by_a_process", LASGD_DDP="averaging", MASTER_ADDR="127.0.0.1")
-    assert [rank.result["is_own"] for rank in ranks] == [True, True, False, False]
+    assert [rank.result["is_own"] for rank in ranks] == [True] * 4
 
 
 @needs_deepspeed

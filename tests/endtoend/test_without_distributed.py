@@ -38,7 +38,8 @@ def train(samples, **options):
 assert train(64, run="run") == 16
 assert train(192, run="run") == 32  # it resumes
 
-assert train(64, algorithm="sync_sgd", config=lasgd.AveragingConfig(ddp=True)) == 16
+# The baseline learns in the next step that the budget is spent.
+assert train(64, algorithm="sync_sgd", config=lasgd.AveragingConfig(ddp=True)) == 17
 os.environ.update(RANK="0", WORLD_SIZE="2", MASTER_ADDR="127.0.0.1", MASTER_PORT="1")
 with pytest.raises(lasgd.ConfigurationError, match="--elastic` instead of torchrun"):
     train(64)

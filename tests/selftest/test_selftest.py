@@ -1,5 +1,6 @@
 """`lasgd selftest` passes on working machines, and otherwise says where it has failed."""
 
+import contextlib
 import getpass
 import os
 import re
@@ -92,8 +93,9 @@ def test_the_report_of_a_killed_test_says_how_far_it_has_come(tmp_path):
             assert time.perf_counter() < deadline_s, program.output
             time.sleep(0.05)
         for process in psutil.Process().children(recursive=True):
-            if "selftest" in " ".join(process.cmdline()):
-                process.kill()
+            with contextlib.suppress(psutil.NoSuchProcess):  # it has died with its parent
+                if "selftest" in " ".join(process.cmdline()):
+                    process.kill()
     report = (tmp_path / "lasgd-selftest.txt").read_text()
     assert "ok        2 of 13: " in report and supervision.UNFINISHED in report
     assert "has passed" not in report and "not connected" not in report

@@ -1,5 +1,6 @@
 """Runs `lasgd selftest` on two local ranks, with a defect in the code of rank 1's worker."""
 
+import atexit
 import contextlib
 import ctypes
 import os
@@ -60,6 +61,11 @@ def ignore_overflow(original: Callable) -> Callable:
     return wait_overflow_shared
 
 
+def abort_at_exit(original: Callable) -> Callable:
+    atexit.register(os.abort)
+    return original
+
+
 CODECS = "lasgd.averaging.compression.codecs"
 DEFECTS = {
     "a wrong codec": Defect(
@@ -111,9 +117,9 @@ DEFECTS = {
         keep_own_weights,
         r"FAILED on ranks 0, 1 \(a fallback to exact DDP\): the replicas differ",
     ),
-    "an exit that does not wait for the round": Defect(
-        "lasgd.averaging.communicator.COMPUTATION_TIMEOUT_S",
-        lambda _: 0.0,
+    "a crash at the exit": Defect(
+        "lasgd.selftest.checks.Checks.begin_long_round",
+        abort_at_exit,
         r"FAILED on rank 1 \(an exit within a round\): the process was killed by SIGABRT",
     ),
 }

@@ -186,7 +186,7 @@ class BackgroundThread:
         """Joins the background thread, for longer than `timeout_s` if it is still computing.
 
         Closing has ended its waits, but a round of a large model takes many seconds. If Python
-        exits while any thread is within an operation of PyTorch, the process aborts.
+        exits while any thread is within an operation of PyTorch, the process can crash.
         """
         if self._thread.ident is not None:
             self._thread.join(max(timeout_s, COMPUTATION_TIMEOUT_S))
