@@ -120,6 +120,8 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         if assignment.settings.max_restarts or assignment.contacts:
             ranks = range(self._launch.rank, self._launch.rank + assignment.ranks[assignment.name])
             self._files = [ProgressFile.create(progress_path(self._folder, each)) for each in ranks]
+        for file in self._files:
+            stack.callback(file.detach)
         # With lasgd's store, MASTER_PORT leads here. A rank that connects to it would hang.
         self._unused_store = stack.enter_context(sockets.listen(LOOPBACK, 0))
         self._unused_store.setblocking(False)

@@ -74,15 +74,19 @@ class ProgressFile:
     def __init__(self, path: Path):
         """Opens a file that `create` has made."""
         with open(path, "rb+") as file:
-            self._memory = mmap.mmap(file.fileno(), 0)
+            memory = mmap.mmap(file.fileno(), 0)
         # Each aligned integer is read and written in one piece.
-        self._integers = memoryview(self._memory).cast("q")
+        self._integers = memoryview(memory).cast("q")
 
     @staticmethod
     def create(path: Path) -> ProgressFile:
         """Returns the file of a rank that has not started yet."""
         path.write_bytes(bytes(8 * len(Progress._fields + StopRequest._fields)))
         return ProgressFile(path)
+
+    def detach(self) -> None:
+        """Keeps the last values in place of the file, which Windows cannot delete while mapped."""
+        self._integers = memoryview(bytearray(self._integers)).cast("q")
 
     def read_progress(self) -> Progress:
         """Returns what the rank has written last."""
