@@ -4,15 +4,21 @@ python benchmarks/render.py            update the pages
 python benchmarks/render.py --check    exit with code 1 if a page is out of date
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys
 from collections.abc import Mapping, Sequence
 
 from census import blocks as census_blocks
-from shared import cost_blocks, ddp_blocks, readme_blocks, research_blocks, rule_blocks, user_blocks
+from shared import (
+    cost_blocks,
+    ddp_blocks,
+    readme_blocks,
+    research_blocks,
+    rule_blocks,
+    spot_blocks,
+    user_blocks,
+)
 from shared.markdown import paragraph, table
 from shared.reporting import FOLDER, Result, commits, read_results
 
@@ -58,6 +64,7 @@ BLOCKS = {
     "sharded_cost": cost_blocks.sharded_cost,
     "sharded_resumed": ddp_blocks.sharded_resumed,
     "sharded_trl": ddp_blocks.sharded_trl,
+    "spot": spot_blocks.spot,
     "update_rule": rule_blocks.update_rule,
 }
 """The functions that write the blocks, by the names in the pages' markers."""
