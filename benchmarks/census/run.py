@@ -7,8 +7,8 @@
     rates, long        half and twice that rate, and four times the steps, for DDP too
     ablation           the variants of the rule in variants.py
 
-The joint batch is the same for any number of ranks, and rank 0's replica is evaluated, as in a DDP
-program. Stored runs are not repeated, so delete the result when the update rule changes.
+The joint batch is the same for any number of ranks, and the mean that a DDP program would save is
+evaluated. Stored runs are not repeated, so delete the result when the update rule changes.
 """
 
 import argparse

@@ -95,7 +95,7 @@ def figure_data(
 
 def draw(data: Mapping[str, Any], path: Path) -> None:
     """Plots the final accuracy against the duration, with a panel for each cluster."""
-    columns = min(4, len(data))
+    columns = 3 if len(data) % 3 == 0 else min(4, len(data))
     panel_rows = len(data) // columns
     figure = pyplot().figure(figsize=(10.4, 0.9 + 2.7 * panel_rows), layout="constrained")
     panels = figure.subplots(panel_rows, columns, sharey="row", squeeze=False)

@@ -55,9 +55,12 @@ class Cluster:
 
 HEADLINE = Cluster(8, 10)
 CLUSTERS = [
-    Cluster(ranks, HEADLINE.gbit, has_straggler)
-    for ranks in (8, 32)
-    for has_straggler in (False, True)
+    HEADLINE,
+    Cluster(8, 10, has_straggler=True),
+    Cluster(8, 1),
+    Cluster(32, 10),
+    Cluster(32, 10, has_straggler=True),
+    Cluster(32, 1),
 ]
 
 
