@@ -58,7 +58,9 @@ def train(case: Case, seed: int) -> dict[str, float | None]:
 def select_cases(arguments: argparse.Namespace) -> Iterator[Case]:
     for part in arguments.parts:
         for row in ROWS:
-            if row.part == part and row.cluster.ranks in arguments.ranks:
+            cluster = row.cluster
+            is_selected = cluster.ranks in arguments.ranks and cluster.delay in arguments.delays
+            if row.part == part and is_selected:
                 yield from row.cases()
         for name, variant in VARIANTS.items() if part == "ablation" else ():
             for case in variant.cases:
@@ -88,6 +90,7 @@ def main() -> int:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--tasks", nargs="+", choices=TASKS | SPECIAL, default=[*TASKS, *SPECIAL])
     parser.add_argument("--ranks", nargs="+", type=int, default=[2, 8, 32])
+    parser.add_argument("--delays", nargs="+", type=int, default=[1, 10, 100])
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, default=SEEDS)
     arguments = parser.parse_args()
     cases = [case for case in select_cases(arguments) if case.task in arguments.tasks]
