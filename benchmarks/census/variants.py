@@ -35,11 +35,7 @@ VARIANTS = {
     ),
     "several objectives: with outer momentum": Variant(
         [Case("gan_rmsprop", 2), Case("gan_adam", 2)],
-        {
-            "lasgd.averaging.optimizer.gradient_monitors.ObjectiveMonitor.record_step": lambda *_: (
-                None
-            )
-        },
+        {"lasgd.averaging.optimizer.objectives.ObjectiveMonitor.record_step": lambda *_: None},
     ),
     "slow momentum: 0.5": Variant([Case("muon", 2)], {RULE + "MAX_SLOW_MOMENTUM": 0.5}),
     "slow momentum: the user's": Variant([Case("gpt_lion", 8)], {RULE + "MAX_SLOW_MOMENTUM": 1}),

@@ -44,6 +44,7 @@ class Ranks:
         begin: int = 0,
         segments: int = 1,
         momenta: Sequence[tuple[int, float]] = (),
+        decay: float = 0.0,
     ) -> None:
         """Runs a round on `models` (ranks, elements), and corrects in place each row that has a
         weight.
@@ -52,10 +53,10 @@ class Ranks:
         owners = owners or [True] * len(models)
         has_weight = torch.tensor(weights).sign()[:, None]
         values = models * has_weight
-        rounds = [
-            each.encode(self.codec, AllReduceInput(row, weight, begin, momenta=momenta), owners)
-            for each, row, weight in zip(self.all_reduces, values, weights, strict=True)
-        ]
+        rounds = []
+        for each, row, weight in zip(self.all_reduces, values, weights, strict=True):
+            sent = AllReduceInput(row, weight, begin, momenta=momenta, decay=decay)
+            rounds.append(each.encode(self.codec, sent, owners))
         blocks = rounds[0].blocks
         self.rows = [each.rows(blocks) for each in rounds]
         length = -(-len(blocks) // segments)

@@ -74,6 +74,11 @@ def sums_of_shards():
     sums["parameter's mesh"] = summed(sum(squares()), group=own_mesh.get_group(own_mesh.ndim - 1))
     private = model[0].weight.grad._local_tensor.square().sum()
     sums["private"] = summed(private, group=own_mesh.get_group(own_mesh.ndim - 1))
+    sums["private over all ranks"] = summed(model[0].weight.grad._local_tensor.square().sum())
+    scaled = 2 * model[0].weight.grad
+    scaled._local_tensor.data = 3 * scaled._local_tensor
+    scaled._local_tensor = scaled._local_tensor + 1
+    sums["assigned"] = [scaled.full_tensor().sum().item(), summed(scaled._local_tensor.sum())]
     sums["functional"] = functional.all_reduce(sum(squares()), "sum", dist.group.WORLD).item()
     sums["like a shard"] = summed(gradients[0].new_tensor(3.0))
     first = gradients[0]
@@ -354,6 +359,7 @@ def zero_writes():
 
     local = deepspeed.utils.safe_get_local_fp32_param(model[2].weight)
     values["elements"] = summed(torch.ones_like(local).sum())
+    values["private elements"] = summed(torch.ones_like(model[2].weight.ds_tensor).sum())
 
     engine.save_checkpoint("saved", "own", {"rank": RANK, f"only {RANK}": True})
     state = engine.load_checkpoint("saved", "own")[1]

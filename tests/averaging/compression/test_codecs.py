@@ -237,3 +237,14 @@ def test_the_progress_of_a_rank_without_a_chunk_reaches_all_ranks_once(size, own
     for _ in range(4):  # each repetition leaves 1/127 of the quantization error
         ranks.average(models, owners=owners)
     torch.testing.assert_close(models, expected.expand(4, -1), atol=1e-4, rtol=0)
+
+
+@pytest.mark.parametrize("segments", [1, 3])
+def test_sparse_rounds_lose_nothing_of_the_parameters_without_outer_momentum(segments):
+    ranks = Ranks("sparse3", 3, 3000)
+    models = torch.randn(3, 3000, generator=torch.Generator().manual_seed(0))
+    total = models.sum(0)
+    for _ in range(5):
+        momenta = [(900, 0.5), (2100, 0.0), (3000, 0.5)]
+        ranks.average(models, segments=segments, momenta=momenta, decay=0.25)
+    torch.testing.assert_close(models.sum(0)[900:2100], total[900:2100])

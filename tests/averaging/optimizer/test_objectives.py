@@ -162,6 +162,74 @@ def test_a_gradient_reversal_that_grows_from_zero_leaves_no_outer_momentum(slope
     assert momenta_after(3, iteration) == {momentum}
 
 
+def negating_the_gradient(generator, critic, step):
+    (generator @ critic).backward()
+    generator.grad.neg_()
+
+
+def assigning_a_clipped_negative(generator, critic, step):
+    (generator @ critic).backward()
+    generator.grad = -generator.grad
+    torch.nn.utils.clip_grad_norm_([generator, critic], 0.1)
+
+
+def with_a_hook_of_an_activation(generator, critic, step):
+    sample = 2 * generator
+    sample.register_hook(lambda gradient: -0.1 * gradient)
+    (sample @ critic).backward()
+
+
+def with_a_hook_of_a_parameter(generator, critic, step):
+    if step == 0:
+        generator.register_hook(torch.neg)
+    (generator @ critic).backward()
+
+
+def with_a_hook_of_a_module(generator, critic, step):
+    module = torch.nn.Identity()
+    module.register_full_backward_hook(lambda module, inputs, outputs: (-inputs[0],))
+    (module(generator) @ critic).backward()
+
+
+NEGATIONS = [
+    negating_the_gradient,
+    assigning_a_clipped_negative,
+    with_a_hook_of_an_activation,
+    with_a_hook_of_a_parameter,
+    with_a_hook_of_a_module,
+]
+
+
+@pytest.mark.parametrize("iteration", NEGATIONS)
+def test_a_gradient_that_is_negated_by_hand_leaves_no_outer_momentum(iteration):
+    assert momenta_after(2, iteration) == {0}
+
+
+def maximizing_by_hand(first, second, step):
+    (first @ second).backward()
+    torch._foreach_neg_([first.grad, second.grad])
+
+
+def with_noise_and_a_clamping_hook(first, second, step):
+    hidden = 2 * first
+    hidden.register_hook(lambda gradient: gradient.clamp(-0.1, 0.1))
+    (hidden[0] * second[0]).backward()
+    first.grad[0] -= 10
+
+
+@pytest.mark.parametrize("iteration", [maximizing_by_hand, with_noise_and_a_clamping_hook])
+def test_other_changes_of_gradients_keep_the_outer_momentum(iteration):
+    assert momenta_after(20, iteration) == {MOMENTUM}
+
+
+def test_the_hooks_of_a_parameter_are_the_programs_own_after_a_look():
+    weight = torch.nn.Parameter(torch.ones(4))
+    weight.register_hook(torch.abs)
+    HyperparameterOverride([torch.optim.SGD([weight])], lambda: CONDITIONS).close()
+    assert list(weight._backward_hooks.values()) == [torch.abs]
+    assert not weight._post_accumulate_grad_hooks
+
+
 def test_all_ranks_of_attach_notice_a_game_before_their_first_step_boundary():
     def script(machine: Machine) -> set[float]:
         model = torch.nn.ParameterList([torch.ones(8), torch.ones(8)])

@@ -25,7 +25,8 @@ feedback already spreads an update over several rounds. Only the owner applies t
 ranks need not agree on it.
 
 With a `decay` d, the sparse codec counts the share d of what it leaves out as sent. That share is
-lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`).
+lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`). Parameters
+without outer momentum lose nothing, because their changes may be writes of the script.
 
 A rank that would lose the error of the mean or hold it back owns no chunk, and the vector is then
 split among the other ranks (`RoundFormat.owners`).
@@ -39,7 +40,7 @@ its device may divide, fuse and sum as it likes.
 """
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import torch
@@ -276,19 +277,26 @@ class CompressedRound:
 
         own_chunk = self._chunks[self._position]
         if own_chunk is None:
-            self._encode(self._values, rows)
+            self._encode(self._values, rows, 0)
         else:
             begin = own_chunk * len(self.blocks)
             end = begin + len(self.blocks)
-            self._encode(self._values[: begin * block], rows[:begin])
-            self._encode(self._values[end * block :], rows[end:])
+            self._encode(self._values[: begin * block], rows[:begin], 0)
+            self._encode(self._values[end * block :], rows[end:], end * block)
 
-    def _encode(self, values: Tensor, rows: Tensor) -> None:
-        """Encodes `values`, and overwrites them with what counts as sent."""
-        if isinstance(self._codec, SparseCodec):
-            self._codec.encode(values, rows, self._sent.decay)
-        else:
-            self._codec.encode(values, rows)
+    def _encode(self, values: Tensor, rows: Tensor, offset: int) -> None:
+        """Encodes the `values` at `offset`, and overwrites them with what counts as sent."""
+        codec = self._codec
+        if not isinstance(codec, SparseCodec) or not self._sent.decay:
+            codec.encode(values, rows)
+            return
+        codec.encode(values, rows, self._sent.decay)
+        unamplified = [run for run, beta in self._runs(values, offset) if not beta]
+        if unamplified:
+            decoded = torch.zeros_like(values)
+            codec.add_decoded(rows.unsqueeze(0), decoded)
+            for run in unamplified:
+                values[run].copy_(decoded[run])
 
     def reduce(self, weights: Sequence[float], blocks: range) -> None:
         """Averages the incoming rows of `blocks`, and encodes the update of the mean.
@@ -315,11 +323,12 @@ class CompressedRound:
 
         # This leaves Q(g a) / g in `total`.
         first_block = own_chunk * len(self.blocks) + blocks.start
-        gains = self._gains(total, first_block * self._codec.block)
+        offset = first_block * self._codec.block
+        gains = self._gains(total, offset)
         encoded = self._encoded[own_chunk, part]
         for run, gain in gains:
             run.mul_(gain)
-        self._encode(total, encoded)
+        self._encode(total, encoded, offset)
         for run, gain in gains:
             run.div_(gain)
 
@@ -405,14 +414,15 @@ class CompressedRound:
         """Returns views of the `chunk` at `offset` of the fragment, each with its gain."""
         if self._codec.name != "sparse":
             return []
-        gains = []
+        return [(chunk[run], 1 / (1 - beta)) for run, beta in self._runs(chunk, offset) if beta]
+
+    def _runs(self, chunk: Tensor, offset: int) -> Iterator[tuple[slice, float]]:
+        """Yields the ranges of the `chunk` at `offset`, each with its outer momentum."""
         begin = 0
         for end, beta in self._sent.momenta:
-            run = chunk[max(0, begin - offset) : max(0, end - offset)]
-            if beta:
-                gains.append((run, 1 / (1 - beta)))
+            if begin < offset + len(chunk) and offset < end:
+                yield slice(max(0, begin - offset), end - offset), beta
             begin = end
-        return gains
 
     def _chunk(self, owner: int, blocks: range) -> Tensor:
         """Returns the values in `blocks` of the member `owner`'s chunk; empty without a chunk."""

@@ -1,185 +1,21 @@
 """Observes the program's gradients for the facts that the update rule needs.
 
-ObjectiveMonitor   whether the optimizers follow several objectives, as in a GAN
 ClippingMonitor    by how much clipping shortens the steps of SGD
 GradientCounter    how often a parameter has a gradient
 """
 
-import functools
 import math
 import statistics
-import weakref
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.function import BackwardCFunction
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle, unserializable_hook
+from torch.utils.hooks import RemovableHandle
 
 from lasgd.averaging.optimizer.step_hooks import find_instances, optimizer_parameters
 from lasgd.system.devices import HostCopy
-
-WATCHED_PARAMETERS = 8
-"""This many parameters of each optimizer show which backward passes reach it."""
-
-
-class ObjectiveMonitor:
-    """Detects that some optimizers follow several objectives, as those of a GAN do.
-
-    Outer momentum is derived for the descent on one objective. The gradients of a game also rotate
-    around its equilibrium, and momentum turns that rotation into a growing oscillation. Source: G.
-    Gidel et al., "Negative Momentum for Improved Game Dynamics", arXiv 1807.04740.
-
-    These facts show several objectives. They follow from the program's code, so all ranks find
-    them.
-
-    - The optimizers take turns, with a backward pass between their steps.
-    - They step together, but their gradients were completed by different backward passes.
-    - Only some groups maximize.
-    - A function reverses the gradient that passes through it.
-    """
-
-    def __init__(self, optimizers: Sequence[Optimizer]):
-        self._optimizers = optimizers
-        self._passes = BackwardPassProbe()
-        self._reversals = ReversalProbe()
-        self._turn: set[Optimizer] = set()  # the optimizers that have stepped in the current turn
-        # The latest turn of each optimizer that has ended, or else its current one.
-        self._turns: dict[Optimizer, set[Optimizer]] = {}
-        self._last_pass: dict[Optimizer, int] = {}  # that has reached it since its latest step
-        self._turn_pass: int | None = None  # that has completed the gradients of the current turn
-        self._handles: list[RemovableHandle] = []
-        for optimizer in optimizers if len(optimizers) > 1 else ():
-            self._watch(optimizer)
-        self.has_several = self._has_both_directions()
-        """Whether the optimizers are known to follow several objectives."""
-
-    def _watch(self, optimizer: Optimizer) -> None:
-        @unserializable_hook
-        def on_gradient(_: Tensor) -> None:
-            self._last_pass[optimizer] = torch._C._current_graph_task_id()
-
-        parameters = [each for group in optimizer.param_groups for each in group["params"]]
-        trained = [each for each in parameters if each.requires_grad]
-        for parameter in trained[:: 1 + len(trained) // WATCHED_PARAMETERS]:
-            self._handles.append(parameter.register_hook(on_gradient))
-
-    def record_step(self, optimizer: Optimizer) -> None:
-        """Records a step of `optimizer` whose gradients have been computed."""
-        if len(self._optimizers) > 1:
-            self._add_to_turn(optimizer)
-        is_reversed = self._reversals.has_found(optimizer)
-        self.has_several = is_reversed or self._take_turns() or self._has_both_directions()
-
-    def close(self) -> None:
-        """Removes the hooks. It is safe to call this more than once."""
-        self._reversals.close()
-        for handle in self._handles:
-            handle.remove()
-
-    def _add_to_turn(self, optimizer: Optimizer) -> None:
-        own_pass = self._last_pass.pop(optimizer, None)
-        has_other_pass = None not in (own_pass, self._turn_pass) and own_pass != self._turn_pass
-        if self._passes.has_run() or has_other_pass:
-            self._turns.update(dict.fromkeys(self._turn, self._turn))
-            self._turn = set()
-        self._turn_pass = own_pass
-        self._turn.add(optimizer)
-        self._turns.setdefault(optimizer, self._turn)
-
-    def _take_turns(self) -> bool:
-        # An optimizer may step less often than another, or be skipped by a GradScaler. Its latest
-        # turn then still has them all.
-        longest_turn = max(map(len, self._turns.values()), default=0)
-        return longest_turn < len(self._turns)
-
-    def _has_both_directions(self) -> bool:
-        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        return len({bool(group.get("maximize")) for group in groups}) > 1
-
-
-class BackwardPassProbe:
-    """Notices the backward passes of this process, without a hook on any of the program's tensors.
-
-    Autograd numbers its passes consecutively, but reveals a number only during that pass. So the
-    probe runs an empty pass of its own, which takes about 30 microseconds and uses no GPU.
-    """
-
-    def __init__(self) -> None:
-        self._number = -1  # of the probe's latest pass
-        with torch.inference_mode(False):
-            self._leaf = torch.zeros((), device="cpu", requires_grad=True)
-        self._leaf.register_hook(self._read_number)
-
-    def has_run(self) -> bool:
-        """Returns whether a backward pass has begun since the previous call."""
-        previous = self._number
-        torch.autograd.grad(self._leaf, self._leaf)
-        return self._number != previous + 1
-
-    def _read_number(self, gradient: torch.Tensor) -> None:
-        self._number = torch._C._current_graph_task_id()
-
-
-class ReversalProbe:
-    """Notices an autograd function that returns a negative multiple of the gradient it receives.
-
-    It only looks before steps 1, 2, 4, 8 and so on, and never synchronizes a GPU.
-    """
-
-    def __init__(self) -> None:
-        self._steps = Counter[Optimizer]()
-        self._has_found = False
-        self.cosines: deque[HostCopy] = deque()
-        """Between the gradients that each function has received and returned, while it looks."""
-        _observe_functions()
-        _looking.add(self)
-
-    def has_found(self, optimizer: Optimizer) -> bool:
-        """Counts a step, and returns whether any gradient has been reversed so far."""
-        while self.cosines and self.cosines[0].is_complete:
-            self._has_found |= float(self.cosines.popleft().wait()) < -0.999
-        self._steps[optimizer] += 1
-        self.close()
-        if (max(self._steps.values()) + 1).bit_count() == 1 and not self._has_found:
-            _looking.add(self)
-        return self._has_found
-
-    def close(self) -> None:
-        """Stops looking."""
-        _looking.discard(self)
-
-
-_looking: weakref.WeakSet[ReversalProbe] = weakref.WeakSet()
-
-
-@functools.cache
-def _observe_functions() -> None:
-    apply = BackwardCFunction.apply
-
-    def apply_and_compare(node: Any, *received: Any) -> Any:
-        result = apply(node, *received)
-        returned: Any = result[0] if isinstance(result, tuple) and result else result
-        if _looking and len(received) == 1 and _are_alike(received[0], returned):
-            first, second = (each.detach().flatten().float() for each in (received[0], returned))
-            cosine = first.dot(second) / (first.norm() * second.norm())
-            for probe in list(_looking):
-                probe.cosines.append(HostCopy(cosine))
-        return result
-
-    BackwardCFunction.apply = apply_and_compare  # pyright: ignore[reportAttributeAccessIssue]
-
-
-def _are_alike(first: Any, second: Any) -> bool:
-    """Returns whether two gradients are plain tensors of one shape, and have a direction."""
-    if not all(type(each) is Tensor and each.layout is torch.strided for each in (first, second)):
-        return False
-    is_vector = first.is_floating_point() and second.is_floating_point() and first.numel() > 1
-    return is_vector and (first.shape, first.device) == (second.shape, second.device)
-
 
 INTERVAL_STEPS = 4
 """The steps from one measurement to the next."""

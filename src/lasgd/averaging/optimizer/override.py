@@ -13,11 +13,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.averaging.optimizer.gradient_monitors import (
-    ClippingMonitor,
-    GradientCounter,
-    ObjectiveMonitor,
-)
+from lasgd.averaging.optimizer.gradient_monitors import ClippingMonitor, GradientCounter
+from lasgd.averaging.optimizer.objectives import ObjectiveMonitor
 from lasgd.averaging.optimizer.schedule_free import ScheduleFreeCorrection
 from lasgd.averaging.optimizer.step_hooks import (
     has_closure,

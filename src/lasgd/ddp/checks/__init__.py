@@ -1,10 +1,11 @@
 """Finds what would give the program a wrong value, and corrects it or ends the averaging.
 
-lockstep      ranks that run ahead, are lost, or wait for each other in different collectives
-optimizers    optimizers that cannot be averaged, and learning rates that differ
-norms         decisions on the gradient's norm
-unlike_data   ranks whose data has different distributions
-unaveraged    buffers that differ, and parameters that change without an optimizer
-shard_copies  copies of a shard that should be equal
-own_shards    the program's collectives of its shards, which `marks` and `shard_numbers` follow
+lockstep        ranks that run ahead, are lost, or wait for each other in different collectives
+optimizers      optimizers that cannot be averaged, and learning rates that differ
+norms           decisions on the gradient's norm
+unlike_data     ranks whose data has different distributions
+unaveraged      buffers that differ, and parameters that change without an optimizer
+shard_copies    copies of a shard that should be equal
+own_shards      the program's collectives of its shards, which `marks` and `shard_numbers` follow
+private_shards  marks the shards that the program takes from `_local_tensor` or `ds_tensor`
 """

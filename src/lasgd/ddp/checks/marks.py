@@ -62,6 +62,8 @@ class Marked(Tensor):
 
     plain_value: Tensor | None = None
     """The value of a statistic in the plain program. It is exact in a sum over all ranks."""
+    source: Tensor | None = None
+    """The plain program's own object, if this is a `marked_view` of it."""
     owner: ClassVar[Owner]
 
     @classmethod
@@ -71,6 +73,12 @@ class Marked(Tensor):
         if torch.compiler.is_compiling():
             return super().__torch_function__(function, types, args, kwargs)
         return _call(function, types, args, kwargs or {})
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # An assignment to `data`, for example, would otherwise not reach the model.
+        if self.source is not None and name not in ("plain_value", "source", "__class__"):
+            setattr(self.source, name, _unmarked_leaf(value))
+        super().__setattr__(name, value)
 
     def __reduce_ex__(self, proto: Any) -> Any:
         return unmarked(self).__reduce_ex__(proto)  # a checkpoint must load without lasgd
@@ -91,7 +99,7 @@ def marked_view(tensor: Any) -> Any:
     if type(tensor) is not Tensor or torch.compiler.is_compiling():
         return tensor
     view = tensor.as_subclass(Marked)
-    vars(view).update(vars(tensor))
+    vars(view).update(vars(tensor), source=tensor)
     return view
 
 
@@ -113,6 +121,7 @@ def unmark(tensor: Tensor) -> None:
     """Removes the mark of a tensor in place, and that of the tensor of which it is a full view."""
     if isinstance(tensor, Marked):
         vars(tensor).pop("plain_value", None)
+        vars(tensor).pop("source", None)
         tensor.__class__ = Tensor  # pyright: ignore[reportAttributeAccessIssue]
     if tensor._base is not None and unmarked(tensor._base).numel() == tensor.numel():
         unmark(tensor._base)

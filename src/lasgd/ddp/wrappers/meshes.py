@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_leaves
 
 from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.own_shards import REMEDY
+from lasgd.ddp.checks.private_shards import MarkingAttribute
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.interception.program_calls import Call
@@ -31,6 +32,7 @@ def use_row(grid: Grid, mesh: DeviceMesh) -> None:
 @functools.cache
 def _install() -> None:
     replace(DTensor, "to_local", _marking)
+    MarkingAttribute(DTensor, "_local_tensor", _mark_local)
     replace(DTensor, "from_local", _on_row_mesh)
     program_calls.add_handler(_pass_on)
 
@@ -39,18 +41,21 @@ def _marking(original: Callable) -> Callable:
     @functools.wraps(original)
     def to_local(self: DTensor, *args: Any, **kwargs: Any) -> Tensor:
         local = original(self, *args, **kwargs)
-        if torch.compiler.is_compiling():
-            return local
-        grid = current_grid()
-        is_whole = all(each.is_replicate() for each in self.placements)
-        if grid and grid.own_shards and not is_whole and self.device_mesh == grid.mesh:
-            view = marks.marked_view(local)
-            if isinstance(view, marks.Marked) and self.placements[0].is_partial():
-                view.plain_value = _share_of_partial(local.detach(), self.placements[0])
-            return view
-        return local
+        return local if torch.compiler.is_compiling() else _mark_local(self, local)
 
     return to_local
+
+
+def _mark_local(tensor: DTensor, local: Tensor) -> Tensor:
+    """Returns a marked view of the `local` part, unless the plain program has the same."""
+    grid = current_grid()
+    is_whole = all(each.is_replicate() for each in tensor.placements)
+    if not (grid and grid.own_shards) or is_whole or tensor.device_mesh != grid.mesh:
+        return local
+    view = marks.marked_view(local)
+    if isinstance(view, marks.Marked) and tensor.placements[0].is_partial():
+        view.plain_value = _share_of_partial(local.detach(), tensor.placements[0])
+    return view
 
 
 def _share_of_partial(values: Tensor, placement: Any) -> Tensor:

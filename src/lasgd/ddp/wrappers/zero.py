@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from lasgd.averaging.optimizer.step_hooks import CopySafeHook
 from lasgd.averaging.update_rule.families import find_family
 from lasgd.ddp.checks import marks
+from lasgd.ddp.checks.private_shards import MarkingAttribute
 from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.wrappers import zero_checkpoints, zero_writes
@@ -224,6 +225,8 @@ def _initialize_within_machine(
     if arguments.get("training_data") is not None:
         engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
     zero_checkpoints.install(engine, grid)
+    if grid.own_shards and engine.zero_optimization_stage() == 3:
+        _mark_partitions()
     if hasattr(optimizer, "step"):  # a reference model has no optimizer
         _ZeroHooks(engine, grid)
     return engine, optimizer, engine.training_dataloader, scheduler
@@ -243,6 +246,16 @@ def _require_attributes(engine: Any, optimizer: Any) -> None:
 
 def _marking(read: Callable) -> Callable:
     return lambda *args, **kwargs: marks.marked_view(read(*args, **kwargs))
+
+
+@functools.cache
+def _mark_partitions() -> None:
+    def mark(parameter: Any, partition: Any) -> Any:
+        grid = current_grid()
+        is_own = grid and grid.own_shards and parameter.ds_process_group is grid.row
+        return marks.marked_view(partition) if is_own else partition
+
+    MarkingAttribute(torch.nn.Parameter, "ds_tensor", mark)
 
 
 def _describe_groups(grid: Grid) -> SimpleNamespace:
