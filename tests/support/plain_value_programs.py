@@ -129,6 +129,11 @@ def other_collectives_of_shards():
     loss.backward()
     local = model[0].weight.grad.to_local()
     own_mesh = model[0].weight.device_mesh
+
+    @torch.compile(backend="aot_eager", fullgraph=True)
+    def sum_locally(tensor):
+        return tensor.to_local().square().sum()
+
     calls = {
         "numpy": lambda: dist.all_reduce(torch.tensor(abs(local.numpy()).sum() / 7)),
         "gather": lambda: dist.all_gather([local.clone() for _ in range(WORLD_SIZE)], local),
@@ -142,6 +147,7 @@ def other_collectives_of_shards():
         "array": lambda: dist.all_gather_object([None] * WORLD_SIZE, local.numpy()),  # noqa: TID251
         "norms": lambda: dist.all_gather_single(torch.empty(WORLD_SIZE), local.norm().view(1)),
         "compiled": lambda: dist.all_reduce(torch.compile(torch.sum, backend="aot_eager")(local)),
+        "taken in compiled code": lambda: dist.all_reduce(sum_locally(model[0].weight.grad)),
         "untraceable": lambda: dist.all_reduce(torch.tensor(local.abs().sum().item() / 7)),
         "loss": lambda: dist.all_reduce(loss.detach(), group=own_mesh.get_group()),
     }
@@ -188,7 +194,20 @@ def optimizers_on_shards():
                 moment = self.state[each].setdefault("moment", torch.zeros_like(each))
                 update(each.to_local(), each.grad.to_local(), moment.to_local())
 
+    @torch.compile(backend=backend, fullgraph=True, dynamic=False)
+    def update_within(weight, gradient):
+        weight.to_local().mul_(0.999)
+        step = (0.05 * gradient.to_local()).clamp(-1, 1)
+        weight.sub_(DTensor.from_local(step, weight.device_mesh, weight.placements))
+
+    class TakingLocalShards(torch.optim.Optimizer):
+        @torch.no_grad()
+        def step(self):
+            for each in self.param_groups[0]["params"]:
+                update_within(each, each.grad)
+
     kinds = {
+        "compiled with to_local": lambda parameters: TakingLocalShards(parameters, {"lr": 0.05}),
         "compiled": lambda parameters: OnLocalShards(parameters, {"lr": 0.05}),
         "fused": lambda parameters: torch.optim.AdamW(parameters, 0.01, fused=True),
     }
