@@ -55,9 +55,11 @@ def attach(device):
 def test_attach_uses_a_gpu_only_if_a_margin_remains(attach, copies, is_offloaded):
     runtime, step_until = attach(copies)
     assert runtime.replica.fences.is_offloaded
+    assert not runtime.replica.store.residual.is_pinned()
     step_until(lambda: runtime.counters.local_steps > 2)
     end = runtime.run_state.round + 8
     step_until(lambda: runtime.run_state.round > end)
+    assert runtime.replica.store.residual.is_pinned() == is_offloaded
     assert runtime.replica.fences.is_offloaded == is_offloaded
 
 

@@ -19,6 +19,10 @@ needs_deepspeed = pytest.mark.skipif(
 )
 smoke = pytest.mark.smoke
 
+needs_spmd_types = pytest.mark.skipif(
+    not importlib.util.find_spec("spmd_types"), reason="spmd_types is not installed"
+)
+
 PROGRAMS = Path(__file__).parents[1] / "support" / "sharded_programs.py"
 FIRST_LINE = "lasgd: each machine holds one replica of the model, sharded over its 2 ranks"
 FALLBACK = "continuing as exact hybrid sharding"
@@ -54,6 +58,7 @@ def assert_replicas_equal(ranks: list[Rank]) -> None:
         "adapters",
         "skipping_rank",
         "muon",
+        pytest.param("named_dimensions", marks=needs_spmd_types),
     ],
 )
 def test_every_rank_averages_its_shards_and_the_model_is_as_good_as_the_plain_one(run, name):
@@ -148,6 +153,15 @@ def test_running_out_of_memory_names_the_switch_that_leaves_the_program_as_it_is
     assert "has caused the error, set LASGD_DDP=off" in run("out_of_memory")[0].output
     first = run("fsdp", STEPS="5", LASGD_DDP="off")[0]
     assert first.result == run("fsdp", None, STEPS="5")[0].result
+
+
+@needs_spmd_types
+@smoke
+def test_named_dimensions_give_the_plain_loss_and_pass_the_programs_type_checks(run):
+    first = run("named_dimensions", MODERATE, (0, 1), STEPS="5")[0]
+    plain = run("named_dimensions", None, (0, 1), STEPS="5")[0]
+    assert "each machine holds one replica" in first.output
+    assert first.result["loss"] == pytest.approx(plain.result["loss"], rel=1e-4)
 
 
 @pytest.mark.parametrize(

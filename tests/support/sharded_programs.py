@@ -249,6 +249,31 @@ def out_of_memory():
     return train(shard(mlp()), may_step=may_step)
 
 
+def named_dimensions():
+    """Shards as torchtitan does: annotated parameters, named dimensions, and summed gradients."""
+    import spmd_types as spmd
+    from spmd_types.checker import typecheck
+    from torch.distributed.fsdp import DataParallelMeshDims
+
+    replicate = "dp_replicate" if dist.get_world_size() > 2 else None
+    names = tuple(filter(None, (replicate, "dp_shard")))
+    mesh = init_device_mesh("cpu", (2,) * len(names), mesh_dim_names=names)
+    axes = list(map(mesh.get_group, names))
+    model = mlp()
+    for parameter in model.parameters():
+        spmd.assert_type(parameter, dict.fromkeys(axes, spmd.R))
+    shard(model, mesh=mesh, dp_mesh_dims=DataParallelMeshDims("dp_shard", replicate))
+    for module in (model[0], model[2], model):
+        module.set_gradient_divide_factor(1.0)
+        module.set_force_sum_reduction_for_comms(True)
+    inputs = batch()[0]
+    spmd.assert_type(inputs, dict.fromkeys(axes, spmd.V))
+    with typecheck(), torch.no_grad():
+        model(inputs)
+    model.reshard()
+    return train(model)
+
+
 def tensor_parallel():
     from torch.distributed.tensor.parallel import (
         ColwiseParallel,

@@ -149,12 +149,14 @@ class Averager:
     ) -> None:
         """Creates the replica, and what runs the algorithm on it."""
         may_compress = self.run_state.round_format.may_compress
+        may_move = may_use_device(layout.device, options.averages_on)
         self.replica = replica = Replica(
             layout,
             self.counters,
             fragments,
             keeps_mean=True,
             averages_on_host=layout.device.type != "cpu",
+            may_move=may_move,
             sends_from_device=may_compress,
         )
         self.write_monitor = WriteMonitor(replica, warn, is_enabled=self.is_member)
@@ -162,7 +164,7 @@ class Averager:
             self.reducer: Reducer = CompressingReducer(self.group, replica, self.run_state)
         else:
             self.reducer = Reducer(self.group, replica)
-        if may_use_device(layout.device, options.averages_on):
+        if may_move:
             self.placement = Placement(self.reducer, options.averages_on == "device", warn)
 
         settings = lasgd.AlgorithmSettings(self._rule.outer_momentum)

@@ -1,8 +1,9 @@
 """Keeps the averages of a GPU model on the GPU while it has room for them, and else on the host.
 
 Rounds are much faster on the GPU, but its memory belongs to the script. The averages therefore
-begin on the host, until training has shown what it needs. Each rank decides by itself, because the
-mean has the same bits in both places. See docs/reference/systems.md#gpu-memory.
+begin on the host, in memory that is not pinned, until training has shown what it needs. Each rank
+decides by itself, because the mean has the same bits in both places.
+See docs/reference/systems.md#gpu-memory.
 """
 
 from collections.abc import Callable
@@ -45,13 +46,18 @@ class Placement:
         """Chooses the place if the peak has just become known. It does not synchronize the GPU."""
         if self.is_decided or self._replica.counters.local_steps < MEASURED_STEPS:
             return False
-        self.is_decided = True
         n_bytes = estimate_bytes(self._replica.layout, len(self._replica.fragments))
         self.wants_device = self._is_forced or has_room(self._device, n_bytes, MAX_USE)
+        self.is_decided = True  # last, because the communicator reads both
         return True
 
     def move_if_due(self) -> None:
         """Moves the averages if they are in the wrong place. Call it between two rounds."""
+        if not self.is_decided:
+            return
+        fences = self._replica.fences
+        is_pinned = fences.may_pin
+        fences.may_pin = True
         if self.wants_device:
             try:
                 self._move(to_host=False)
@@ -61,9 +67,11 @@ class Placement:
                 self._warn("the GPU has run out of memory, so the averages stay on the host")
             # Only now, so that a description names the GPU during the move too.
             self.wants_device = False
-        elif not self._replica.fences.is_on_host and self._is_short_of_memory():
+        elif not fences.is_on_host and self._is_short_of_memory():
             self._move(to_host=True)
             self._warn("the GPU is running out of memory, so the averages have moved to the host")
+        if fences.is_on_host and not is_pinned:
+            self._move(to_host=True)  # into pinned memory
 
     def _is_short_of_memory(self) -> bool:
         if self._fallback.has_run_out:

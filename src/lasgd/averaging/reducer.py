@@ -85,7 +85,8 @@ class Reducer:
         check_header(header.numpy(), self.group.members)
 
     def follow_replica(self) -> None:
-        """Called after the replica has replaced its memory. The base class has nothing to do."""
+        """Called after the replica has replaced its memory."""
+        self._buffer.release()
 
     def set_members(self, members: Sequence[int]) -> None:
         """Discards the communication buffers after a membership change."""
@@ -309,6 +310,7 @@ class CompressingReducer(Reducer):
 
         With a new layout, a cycle of full-precision rounds makes that mean equal on all ranks.
         """
+        super().follow_replica()
         self._all_reduce.free_buffers()
         self._all_reduce.replace_mean(self._latest_mean)
 

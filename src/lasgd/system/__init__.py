@@ -14,8 +14,9 @@
     user_input          environment variables and pasted text, as people make them
     extras              the optional dependencies
     devices             CPUs and the kinds of GPUs
+    pinned_memory       host memory for copies from and to a GPU
     torch_distributed   what this build of PyTorch offers of `torch.distributed`
     win32               the calls of the Windows API that the other modules need
 
-Only `devices` and `torch_distributed` import torch.
+Only `devices`, `pinned_memory` and `torch_distributed` import torch.
 """

@@ -21,6 +21,7 @@ import torch.cuda.nccl
 from torch import Tensor
 
 from lasgd.errors import ConfigurationError, format_bytes, unknown_name_error
+from lasgd.system import pinned_memory
 
 INTERCHANGEABLE_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The dtypes in which the same tensor of a model may differ between ranks. All of them are averaged
@@ -246,7 +247,7 @@ def host_buffer(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     if has_streams(device):
         # WSL2 limits pinned memory. Copies to ordinary memory block, but are correct.
         with contextlib.suppress(RuntimeError):
-            return torch.empty(size, dtype=dtype, device=CPU, pin_memory=True)
+            return pinned_memory.allocate(size, dtype)
     return torch.empty(size, dtype=dtype, device=CPU)
 
 

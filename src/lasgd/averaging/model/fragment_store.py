@@ -216,13 +216,16 @@ class FragmentStore:
         try:
             residual = self.allocate(len(self.residual), self.residual.dtype)
             floors = self.allocate(len(self._floors), self.residual.dtype)
-            mean = self.allocate(len(self.residual), self.residual.dtype, is_shared=False)
+            mean = latest.values
+            if to_host != self.fences.is_on_host:
+                mean = self.allocate(len(self.residual), self.residual.dtype, is_shared=False)
             copies = self.copies and self._allocate_copies(self.layout)
             views = self._create_views(self.fragments, self.layout, residual, floors)
         finally:
             self._allocates_on_host = self.fences.is_on_host
 
         latest.replace_storage(mean.copy_(latest.values))
+        self._outgoing.release()
         with self.lock:
             self.fences.before_communicator_access()
             self.residual = residual.copy_(self.residual)

@@ -96,6 +96,7 @@ class Replica:
         fragments: The number of fragments.
         keeps_mean: Whether to keep the latest mean, which outer momentum needs.
         averages_on_host: Whether the residual and the latest mean are offloaded to CPU memory.
+        may_move: Whether they may soon move to the GPU, so that pinning them is not yet worth it.
         sends_from_device: Whether snapshots stay on the residual's device, because the reducer
             compresses them there.
     """
@@ -108,6 +109,7 @@ class Replica:
         *,
         keeps_mean: bool = False,
         averages_on_host: bool = False,
+        may_move: bool = False,
         sends_from_device: bool = False,
     ):
         layout = model if isinstance(model, FlatLayout) else FlatLayout(model)
@@ -119,6 +121,7 @@ class Replica:
         self._is_in_use: Callable[[Tensor], bool] | None = None
         self.sends_from_device = sends_from_device
         self.fences = create_fences(layout.device, averages_on_host)
+        self.fences.may_pin = not may_move
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
         self.recovery = Recovery(self.store, counters)
         self.reader = ModelReader(self.fences)

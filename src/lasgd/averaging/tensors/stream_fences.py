@@ -29,6 +29,8 @@ class StreamFences:
         """The device of the model."""
         self.is_offloaded = is_offloaded
         """True if the residual and the latest mean of a GPU model are in CPU memory."""
+        self.may_pin = True
+        """False while it is unknown whether the averages stay on the host."""
         self._fallback: contextlib.AbstractContextManager = contextlib.nullcontext()
 
     def set_fallback(self, fallback: contextlib.AbstractContextManager) -> None:
@@ -42,7 +44,7 @@ class StreamFences:
 
     def host_buffer(self, size: int, dtype: torch.dtype) -> Tensor:
         """Returns an uninitialized flat CPU tensor that suits copies from and to the model."""
-        return devices.host_buffer(size, dtype, self.device)
+        return devices.host_buffer(size, dtype, self.device if self.may_pin else devices.CPU)
 
     def side_stream(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context manager that runs tensor operations on the communicator's stream."""

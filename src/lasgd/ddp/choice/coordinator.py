@@ -42,6 +42,7 @@ from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count, Seconds
+from lasgd.system import pinned_memory
 from lasgd.system.devices import is_capturing
 from lasgd.system.user_input import read_variable
 
@@ -215,6 +216,7 @@ class Coordinator:
         self._has_new_pass = True
         trained = [each for each in self._reductions if each.first_forward_s is not None]
         self._optimizers.add_pass(is_only_wrapper=len(trained) == 1)
+        pinned_memory.release_freed()  # of averaging that has ended
         if self._choice.state is State.FIXED:
             return
 

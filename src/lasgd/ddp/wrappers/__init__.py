@@ -2,6 +2,7 @@
 
 data_parallel   `lasgd.DistributedDataParallel`, whose `gradient_hooks` report its passes
 fsdp            `lasgd.fully_shard`; `meshes` keeps the program's own device mesh usable
+named_meshes    the argument `dp_mesh_dims` of `fully_shard`
 zero            the adapter for DeepSpeed, with `zero_writes` and `zero_checkpoints`
 shards          the rows and columns of ranks, which FSDP2 and DeepSpeed have in common
 mean            `lasgd.mean_model`

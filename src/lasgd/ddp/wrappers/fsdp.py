@@ -13,7 +13,7 @@ from torch.distributed.fsdp._fully_shard import fully_shard as torch_fully_shard
 
 from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
-from lasgd.ddp.wrappers import meshes
+from lasgd.ddp.wrappers import meshes, named_meshes
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
 from lasgd.system import devices
@@ -33,9 +33,9 @@ def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) 
 
     Args:
         module: A module or a list of modules. All further arguments keep their meaning.
-        mesh: A mesh of all ranks, with one or two dimensions. It is replaced with a mesh of this
-            machine, which is then the `device_mesh` of the parameters. Any other mesh is kept, and
-            nothing is averaged.
+        mesh: A mesh of all ranks, with one or two dimensions, or with `dp_mesh_dims` that name
+            so many. It is replaced with a mesh of this machine, which is then the `device_mesh` of
+            the parameters. Any other mesh is kept, and nothing is averaged.
 
     Raises:
         ConfigurationError: The ranks have different modes or versions of lasgd.
@@ -45,12 +45,15 @@ def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) 
     if not dist.is_initialized():
         dist.init_process_group()
     mesh = mesh or init_device_mesh(torch._C._get_accelerator().type, (dist.get_world_size(),))
-    grid = _wait_grid(modules, mesh, options)
+    data_mesh = named_meshes.select_data_parallel(mesh, options.get("dp_mesh_dims"))
+    grid = _wait_grid(modules, data_mesh, options)
     if grid is None:
         return torch_fully_shard(module, mesh=mesh, **options)
 
     if grid.mesh is None:
-        meshes.use_row(grid, mesh)
+        meshes.use_row(grid, data_mesh)
+    if options.pop("dp_mesh_dims", None):
+        named_meshes.detach_types(modules)
     # A number asks for smaller groups after the forward pass, usually for those of a machine.
     if (options.get("reshard_after_forward") or 0) > 1:
         options["reshard_after_forward"] = True
@@ -92,11 +95,14 @@ def _find_other_parallelism(modules: Sequence[Any], mesh: DeviceMesh, options: A
             f"fully_shard spans only {mesh.size()} of the {dist.get_world_size()} ranks, as it "
             "does with tensor, pipeline or expert parallelism"
         )
-    if mesh.ndim > 2 or options.get("dp_mesh_dims"):
+    dimensions = options.get("dp_mesh_dims")
+    if mesh.ndim > 2 or (dimensions and not named_meshes.shards_over_last(mesh, dimensions)):
         return "the mesh of fully_shard has dimensions for other kinds of parallelism"
     place = options.get("shard_placement_fn") or (lambda parameter: None)
     for parameter in (each for module in modules for each in module.parameters()):
         if is_dtensor(parameter) and parameter.device_mesh is not own_mesh:
+            if dimensions:
+                return "the model computes with DTensors of the program's mesh"
             return "the model is also divided by tensor or expert parallelism"
         if not is_dtensor(parameter) and hasattr(place(parameter), "mesh_info"):
             return "shard_placement_fn gives parameters their own meshes"

@@ -19,7 +19,6 @@ from lasgd.ddp.interception.program_calls import Call
 from lasgd.ddp.wrappers.shards import Grid, current_grid
 from lasgd.errors import ConfigurationError
 
-
 _plain_shards = 0
 """The plain program's number of shards. Compiled code can read it, unlike the grid."""
 

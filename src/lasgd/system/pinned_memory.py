@@ -1,0 +1,61 @@
+"""Pinned host memory for copies from and to a GPU, which a machine cannot swap or share.
+
+PyTorch's allocator suits batches: it rounds each size up to a power of two, and keeps what is
+freed. Both would waste gigabytes on buffers that are as large as a model.
+"""
+
+import contextlib
+import threading
+import weakref
+from collections.abc import Iterator
+
+import torch
+from torch import Tensor
+
+LARGE_BYTES = 2**24
+ROUNDING = "pinned_max_round_threshold_mb"
+"""The allocator's setting for the size above which it does not round."""
+
+_has_freed = threading.Event()
+
+
+def allocate(size: int, dtype: torch.dtype) -> Tensor:
+    """Returns an uninitialized flat tensor. Raises RuntimeError if it cannot be pinned."""
+    if size * dtype.itemsize <= LARGE_BYTES:
+        return torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+    release_freed()
+    with _without_rounding():
+        tensor = torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
+    weakref.finalize(tensor.untyped_storage(), _has_freed.set).atexit = False
+    return tensor
+
+
+def release_freed() -> None:
+    """Returns large buffers that are no longer used to the system, which may wait for the GPU."""
+    if _has_freed.is_set():
+        _has_freed.clear()
+        if hasattr(torch.accelerator, "empty_host_cache"):  # which older releases lack
+            torch.accelerator.empty_host_cache()
+
+
+@contextlib.contextmanager
+def _without_rounding() -> Iterator[None]:
+    """Changes the allocator's setting for the block, unless the program has its own."""
+    read = getattr(torch._C, "_accelerator_getAllocatorSettings", None)
+    settings = read() if read else ROUNDING
+    if ROUNDING in settings:
+        yield
+        return
+
+    def set_threshold(megabytes: int) -> None:
+        # Some settings return to their defaults unless they are repeated.
+        entries = filter(None, [settings, f"{ROUNDING}:{megabytes}"])
+        with contextlib.suppress(RuntimeError, ValueError):  # an older release always rounds
+            torch._C._accelerator_setAllocatorSettings(",".join(entries))
+
+    set_threshold(LARGE_BYTES // 2**20)
+    try:
+        yield
+    finally:
+        set_threshold(2**30)
+        torch._C._accelerator_setAllocatorSettings(settings)
