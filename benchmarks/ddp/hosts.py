@@ -37,6 +37,8 @@ class Outcome:
     logs: list[str]
     exit_codes: list[int]
     command_s: float
+    begun_at_s: float
+    """The `time.time()` at which the commands were started."""
 
     def timing(self) -> dict:
         """Returns what programs/timed.py and lasgd have printed. Raises if a host has failed."""
@@ -86,6 +88,8 @@ def run_on_hosts(
     variables: Mapping[str, str] | None = None,
     uses_torchrun: bool = True,
     is_warm: bool = False,
+    launcher_options: Sequence[str] = (),
+    python: str = sys.executable,
 ) -> Outcome:
     """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each.
 
@@ -98,13 +102,13 @@ def run_on_hosts(
     folders = [folder / str(host) for host in range(hosts)]
     links = links_with_nat(hosts, link) if method == "run" else [link] * hosts
     with ShapedNetwork(links) as network, ExitStack() as cleanup:
-        begin_s = time.perf_counter()
+        begin_s = time.time()
         processes = []
         for host, own_folder in enumerate(folders):
             own_folder.mkdir(parents=True)
             words = []
             if method == "run":
-                words += [*lasgd_run(network, host), "--ranks", local_ranks]
+                words += [*lasgd_run(network, host), "--ranks", local_ranks, *launcher_options]
             elif uses_torchrun and layout != (1, 1):
                 words += ["-m", "torch.distributed.run", "--nnodes", hosts, "--node-rank", host]
                 words += ["--nproc-per-node", local_ranks, "--master-addr", network.rank_address(0)]
@@ -121,7 +125,7 @@ def run_on_hosts(
                 process = warm_python.Python(*map(str, words), environment=environment, **place)
                 cleanup.callback(process.close)
             else:
-                words[:0] = [*prefix, "taskset", "-c", cores[host % len(cores)], sys.executable]
+                words[:0] = [*prefix, "taskset", "-c", cores[host % len(cores)], python]
                 log = cleanup.enter_context((own_folder / "log").open("w"))
                 process = subprocess.Popen(
                     list(map(str, words)), cwd=own_folder, env=environment, stdout=log, stderr=log
@@ -129,5 +133,6 @@ def run_on_hosts(
                 cleanup.callback(process.terminate)
             processes.append(process)
         exit_codes = [process.wait(TIMEOUT_S) for process in processes]
-        command_s = time.perf_counter() - begin_s
-    return Outcome([(each / "log").read_text() for each in folders], exit_codes, command_s)
+        command_s = time.time() - begin_s
+    logs = [(each / "log").read_text() for each in folders]
+    return Outcome(logs, exit_codes, command_s, begin_s)

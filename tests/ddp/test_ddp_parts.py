@@ -18,13 +18,13 @@ import lasgd
 from lasgd.averaging.model.recovery import PersistenceTest
 from lasgd.ddp.checks.lockstep import IterationTimes, Overheads, Resumed, Status, find_disagreement
 from lasgd.ddp.checks.unlike_data import GradientComparison
-from lasgd.ddp.choice.background import LinkShare
 from lasgd.ddp.choice.coordinator import Coordinator
 from lasgd.ddp.choice.decision import IterationTimer
 from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import AllReduceCost
+from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.ddp.wrappers import modes
 from lasgd.network.backend.initialization import GroupFactory
@@ -158,8 +158,8 @@ def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
     monkeypatch, link_bytes_per_s, is_faster
 ):
     now_s = sent_bytes = 0.0
-    monkeypatch.setattr("lasgd.ddp.choice.background.time.perf_counter", lambda: now_s)
-    monkeypatch.setattr("lasgd.ddp.choice.background.limit_sending_rate", lambda *_: None)
+    monkeypatch.setattr("lasgd.ddp.ranks.link_share.time.perf_counter", lambda: now_s)
+    monkeypatch.setattr("lasgd.ddp.ranks.link_share.limit_sending_rate", lambda *_: None)
     cluster = SimpleNamespace(
         is_fast=False, ring_size=2, nodes=[[0], [1]], cost=AllReduceCost(0, 1e5)
     )
@@ -172,6 +172,20 @@ def test_the_limit_of_the_rounds_does_not_hide_a_faster_link(
         answers.append(share.add_step(step, sent_bytes))
         limited_steps += messenger.max_relayed_bytes_per_s < 1e5
     assert any(answers) == is_faster and limited_steps > 1500
+
+
+def test_the_rounds_have_the_whole_link_during_a_pause_and_their_share_afterwards(monkeypatch):
+    monkeypatch.setattr("lasgd.ddp.ranks.link_share.limit_sending_rate", lambda *_: None)
+    cluster = SimpleNamespace(
+        is_fast=False, ring_size=2, nodes=[[0], [1]], cost=AllReduceCost(0, 1e5)
+    )
+    messenger = SimpleNamespace(max_relayed_bytes_per_s=0.0)
+    share = LinkShare(cluster, SimpleNamespace(contacts=[], world_size=2, messenger=messenger))
+    share.lift(True)
+    share.update()
+    assert messenger.max_relayed_bytes_per_s > 1e5
+    share.lift(False)
+    assert 0 < messenger.max_relayed_bytes_per_s < 1e5
 
 
 def test_a_line_is_printed_every_five_minutes(monkeypatch, capsys):

@@ -46,7 +46,20 @@ def test_one_timing_does_not_decide_whether_a_link_is_fast(outlier_s):
         _wait_timed=lambda n_bytes: next(largest_s) if n_bytes == MAX_PROBE_BYTES else 1e-4,
         wait_gathered=lambda value, schema: [value],
     )
-    assert Handshake.wait_cost(handshake).bytes_per_s == MAX_PROBE_BYTES / 0.01
+    assert Handshake.wait_cost(handshake).bytes_per_s == MAX_PROBE_BYTES / (0.01 - 1e-4)
+
+
+@pytest.mark.parametrize("bytes_per_s", [1e5, 1e7])
+def test_a_few_probes_tell_the_bandwidth_from_the_latency(bytes_per_s):
+    durations_s = []
+
+    def wait_timed(n_bytes):
+        durations_s.append(0.08 + n_bytes / bytes_per_s)
+        return durations_s[-1]
+
+    handshake = SimpleNamespace(_wait_timed=wait_timed, wait_gathered=lambda value, _: [value])
+    assert Handshake.wait_cost(handshake).bytes_per_s == pytest.approx(bytes_per_s, rel=0.01)
+    assert len(durations_s) <= 12 and max(durations_s) < 1
 
 
 def test_a_rank_that_never_had_a_gradient_gets_the_first_ranks_entries():

@@ -79,6 +79,10 @@ class Rounds:
         self._due_s = previous_end_s + delay_s
         return self._due_s
 
+    def wait_due(self, due_s: float, closing: threading.Event) -> None:
+        """Sleeps until the `time.perf_counter()` of the next round, or until `closing` is set."""
+        closing.wait(max(0.0, due_s - time.perf_counter()))
+
     def wait_between_rounds(self) -> None:
         """Called before each snapshot. It may block, and use the group."""
 
@@ -320,7 +324,7 @@ class Communicator(BackgroundThread):
         interval_s = self._run_state.pace.round_interval_s if pause_s else 0.0
         copy_schedule = self.rounds.replica.copy_schedule
         copy_schedule.expect_rounds(due_at_s, interval_s)
-        self._closing.wait(max(0.0, due_at_s - time.perf_counter()))
+        self.rounds.wait_due(due_at_s, self._closing)
         # This round begins now, so step boundaries during it copy for the following one.
         copy_schedule.expect_rounds(due_at_s + interval_s, interval_s)
         if not self._is_active():

@@ -7,6 +7,7 @@ projection of its gradient. Projections keep norms, and that of the mean is the 
 Source: M. Charikar, K. Chen, M. Farach-Colton, "Finding frequent items in data streams" (2002).
 """
 
+import itertools
 import statistics
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -23,6 +24,8 @@ from lasgd.system.torch_distributed import local_tensor
 
 LENGTH = 251
 """The elements of a projection. It is prime, so that they do not follow a matrix's columns."""
+SMALL_ELEMENTS = 2**13
+JOINED_TENSORS = 128
 MAX_INTERVAL = 32
 RECENT = 7
 """The ratio is the median of this many measurements. They are up to MAX_INTERVAL passes apart, and
@@ -54,7 +57,7 @@ class NormRatios:
     @torch.no_grad()
     def _project(self, gradients: Sequence[Tensor]) -> Tensor:
         """Cuts the gradients into rows of LENGTH elements, and adds these with random signs."""
-        flat = [local_tensor(each).reshape(-1).real for each in gradients]
+        flat = _join_small([local_tensor(each).reshape(-1).real for each in gradients])
         counts = [len(each) // LENGTH for each in flat]
         if len(self._signs) < max(counts):
             generator = torch.Generator().manual_seed(0)
@@ -97,6 +100,15 @@ class NormRatios:
             local_norm = np.sqrt(np.square(projections).sum(axis=1).mean())
             mean_norm = np.linalg.norm(projections.mean(axis=0))
             self._ratios[parameters].append(float(mean_norm / local_norm))
+
+
+def _join_small(vectors: Sequence[Tensor]) -> list[Tensor]:
+    """Concatenates small vectors, each of which would otherwise take several kernels."""
+    joined = [each for each in vectors if len(each) > SMALL_ELEMENTS]
+    small = [each for each in vectors if len(each) <= SMALL_ELEMENTS]
+    for _, alike in itertools.groupby(small, lambda each: each.device):
+        joined += map(torch.cat, itertools.batched(alike, JOINED_TENSORS, strict=False))
+    return joined
 
 
 def scale_returned_norms(read_ratio: Callable[[int, Sequence[Tensor]], float]) -> None:

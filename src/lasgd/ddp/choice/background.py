@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -28,16 +27,15 @@ from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.pauses.agreement import PausingRunState
 from lasgd.ddp.pauses.pausing import Pauses
 from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.errors import ConfigurationError
-from lasgd.network.messaging.sockets import parse_address
 from lasgd.network.rendezvous.group import RankGroup
 from lasgd.network.transport.gloo import GlooTransport
 from lasgd.network.transport.peers import Peers
 from lasgd.network.transport.zeromq import ZmqTransport
 from lasgd.system.output import report
-from lasgd.system.tcp import limit_sending_rate
 from lasgd.system.timeouts import MAX_TIMEOUT_S
-from lasgd.system.torch_distributed import count_default_collectives, is_dtensor, local_tensor
+from lasgd.system.torch_distributed import is_dtensor, local_tensor
 
 WHAT_HAPPENS = (
     "Each machine trains its own copy of the model without waiting, and the program gets the mean "
@@ -83,8 +81,10 @@ class BackgroundAveraging:
         cluster.wait_broadcast(self.averaged, "the weights", grid and grid.ranks)
         peers = cluster.wait_new_peers(grid and grid.ranks)
         self.averager = averager = _wait_averager(cluster, peers, model, optimizers)
-        self.pauses = Pauses(cluster, lockstep, watch, reductions, averager, layout)
         self.link_share = LinkShare(cluster, peers, grid.row.size() if grid else 1)
+        self.pauses = Pauses(
+            cluster, lockstep, watch, reductions, averager, layout, self.link_share
+        )
         self._is_link_faster = False
         # ZeRO copies its master weights to the model within the step.
         self._merges_early = any(getattr(each, "is_view", False) for each in optimizers)
@@ -307,76 +307,3 @@ def _wait_averager(
         rule=RuleOptions(low_precision=node.wait_first("precisions", own)),
         warn=report,
     )
-
-
-MAX_DELAY = 0.04
-MIN_SHARE = 0.2
-MAX_SHARE = 0.85
-COLLECTIVE_BYTES = 500
-"""The bytes that a small collective sends per other rank, including the headers of its packets."""
-
-PROBE_INTERVAL_S = 30.0
-PROBE_STEPS = 64
-PROBE_SHARE = 16.0
-"""The limit would hide that the link has become faster. So the rounds may exceed the measured
-bandwidth by this factor for PROBE_STEPS, in which they adapt their format. That happens after at
-least PROBE_INTERVAL_S, and in at most a quarter of the steps."""
-
-
-class LinkShare:
-    """Limits the rate of the rounds, so that the program's own collectives do not wait behind them.
-
-    Let those collectives take the fraction p of the time on an idle link. If the rounds use the
-    fraction s of the bandwidth, the collectives take about p / (1 - s). They are therefore delayed
-    by MAX_DELAY of the total time at s = MAX_DELAY / (MAX_DELAY + p).
-    """
-
-    def __init__(self, cluster: Cluster, peers: Peers, columns: int = 1):
-        """The `columns` of a sharded model have their own rounds, and share the link equally."""
-        self._columns = columns
-        self._cluster = cluster
-        self._is_fast = cluster.is_fast
-        self._peers = peers
-        self._begin_s = self._probed_s = time.perf_counter()
-        self._earlier = count_default_collectives()
-        self._probe_bytes: int | None = None  # the bytes that had been sent when a probe began
-
-    def add_step(self, steps: int, sent_bytes: int) -> bool:
-        """Adapts the limit if that is due. Returns whether the link is faster than was measured."""
-        if self._is_fast:
-            return False
-        elapsed_s = time.perf_counter() - self._probed_s
-        phase = steps % (4 * PROBE_STEPS)
-        if phase == 0 and elapsed_s > PROBE_INTERVAL_S:
-            self._probe_bytes = sent_bytes
-            self._probed_s += elapsed_s
-            self._limit(PROBE_SHARE)
-        elif phase == PROBE_STEPS and self._probe_bytes is not None:
-            bytes_per_s = self._columns * (sent_bytes - self._probe_bytes) / elapsed_s
-            self._probe_bytes = None
-            self.update()
-            # A rate limiter passes bursts, so an unchanged link may seem somewhat faster.
-            return bytes_per_s > 1.5 * self._bytes_per_s
-        elif steps.bit_count() == 1:  # after 1, 2, 4, ... steps
-            self.update()
-        return False
-
-    def update(self) -> None:
-        """Adapts the limit to the link, and to the program's collectives so far."""
-        self._is_fast = self._cluster.is_fast
-        n_bytes = (count_default_collectives() - self._earlier) * COLLECTIVE_BYTES
-        busy_s = max(0, n_bytes) * (self._cluster.ring_size - 1) / self._bytes_per_s
-        program_share = busy_s / (time.perf_counter() - self._begin_s)
-        self._limit(min(MAX_SHARE, max(MIN_SHARE, MAX_DELAY / (MAX_DELAY + program_share))))
-
-    @property
-    def _bytes_per_s(self) -> float:
-        # A ring all-reduce sends every byte almost twice.
-        return self._cluster.cost.bytes_per_s * 2 * (1 - 1 / self._cluster.ring_size)
-
-    def _limit(self, share: float) -> None:
-        """Sets the limit, which takes a few milliseconds."""
-        addresses = [parse_address(contact.address) for contact in self._peers.contacts]
-        limit = share * self._bytes_per_s / (len(self._cluster.nodes) - 1) / self._columns
-        limit_sending_rate(addresses, min(limit, 2**31 - 1))
-        self._peers.messenger.max_relayed_bytes_per_s = limit

@@ -35,6 +35,7 @@ from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
 from lasgd.averaging.interface.status import NO_OWNER_COLUMNS, OWNER_COLUMN
 from lasgd.averaging.tensors.flat_layout import ModelFragment
 from lasgd.ddp.pauses.statistics import RunningStatistics
+from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.errors import PeerError
 from lasgd.network.messaging.protocol import require
 from lasgd.network.transport.peers import Peers, as_bytes
@@ -197,10 +198,16 @@ class Board:
         with self._changed:
             self._changed.notify_all()  # a rank that pauses merges after every round
             wanted = min(self._wanted, default=0)
-            # A rank that has only just made its pass has yet to step, and may pause too.
-            is_idle = time.perf_counter() - self._moved_s > self._averager.counters.step_s
-            has_settled = is_idle or self._paused_at == self.position
-            return wanted, self.position - (not has_settled), self._offers.get(wanted, b"")
+            return wanted, self._reached, self._offers.get(wanted, b"")
+
+    def wait_reached(self, timeout_s: float) -> bool:
+        """Returns True as soon as this rank has reached a position that wants a mean."""
+
+        def has_reached() -> bool:
+            return self._is_closed or min(self._wanted, default=math.inf) <= self._reached
+
+        with self._changed:
+            return self._changed.wait_for(has_reached, timeout_s)
 
     def wait_holding(self, mean: HeldMean) -> None:
         """Offers a `mean`, and blocks for as long as this rank or a client may still take it."""
@@ -288,6 +295,13 @@ class Board:
             self._offers = {key: each for key, each in self._offers.items() if key in self._wanted}
 
     @property
+    def _reached(self) -> int:
+        # A rank that has only just made its pass has yet to step, and may pause too.
+        is_idle = time.perf_counter() - self._moved_s > self._averager.counters.step_s
+        has_settled = is_idle or self._paused_at == self.position
+        return self.position - (not has_settled)
+
+    @property
     def _first_source(self) -> int:
         """The rank whose rounds this board follows."""
         return self._peers.rank if self._peers.rank in self._means else self.sources[0]
@@ -359,18 +373,27 @@ def _find_reached(table: np.ndarray) -> int:
 class PausingRounds(Rounds):
     """Rounds that rest while the program evaluates or saves, or has finished."""
 
-    def __init__(self, averager: Averager, board: Board, statistics: RunningStatistics):
+    def __init__(
+        self, averager: Averager, board: Board, statistics: RunningStatistics, link_share: LinkShare
+    ):
         super().__init__(averager.reducer, averager.run_state)
         assert isinstance(averager.run_state, PausingRunState)
         self._plan = averager.run_state
         self._board = board
         self._statistics = statistics
+        self._link_share = link_share
         self._status = 0, 0, b""
+
+    def wait_due(self, due_s: float, closing: threading.Event) -> None:
+        """Sleeps until the round is due, or until this rank has reached a pause."""
+        if self._board.wait_reached(due_s - time.perf_counter()):
+            self._due_s = None
 
     def wait_between_rounds(self) -> None:
         """Holds the mean of a pause, or blocks until the next step if the latest was long ago."""
         has_rested = bool(self._plan.completed)
         if has_rested:
+            self._link_share.lift(False)
             self._board.wait_holding(self._wait_held_mean())
         idle_s = max(IDLE_S, IDLE_STEPS * self.replica.counters.step_s)
         has_rested |= self._board.wait_needed((self.arrived_s or -math.inf) - idle_s)
@@ -385,7 +408,11 @@ class PausingRounds(Rounds):
         """Runs one round, with this rank's part in the pauses."""
         wanted, reached, statistics = self._status
         columns = wanted, reached, bool(statistics), *NO_OWNER_COLUMNS[3:]
-        return self._wait_all_reduce(request, columns, self.timeout_s)
+        is_pausing = 0 < wanted <= reached
+        self._link_share.lift(is_pausing)
+        mean = self._wait_all_reduce(request, columns, self.timeout_s)
+        self._is_typical &= not is_pausing  # it says nothing about the rounds' usual share
+        return mean
 
     def _wait_held_mean(self) -> HeldMean:
         group = self.reducer.group

@@ -23,6 +23,7 @@ from lasgd.ddp.pauses.agreement import Board, HeldMean, PausingRounds
 from lasgd.ddp.pauses.looks import Looks, Moment
 from lasgd.ddp.pauses.statistics import RunningStatistics
 from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.errors import PeerError
 from lasgd.system.devices import is_capturing
 from lasgd.system.output import report
@@ -64,6 +65,7 @@ class Pauses:
         reductions: Sequence[WrappedModel],
         averager: Averager,
         layout: FlatLayout,
+        link_share: LinkShare,
     ):
         """`layout` has the averaged tensors, which a follower's `averager` does not know."""
         self._rank = cluster.rank
@@ -87,7 +89,8 @@ class Pauses:
 
         models = [each.find_root() for each in reductions]
         self._statistics = RunningStatistics(models)
-        averager.communicator.use(PausingRounds(averager, self.board, self._statistics))
+        rounds = PausingRounds(averager, self.board, self._statistics, link_share)
+        averager.communicator.use(rounds)
         self._first_steps = list(map(watch.count_steps, averager.optimizers))
         self._taken_at = self._refreshed_at = self.now
         self._looks = Looks(models, self)

@@ -17,6 +17,8 @@ from lasgd.version import __version__
 MESSAGE_BYTES = 256
 MIN_PROBE_BYTES = 2**12
 MAX_PROBE_BYTES = 2**24
+MAX_PROBE_GROWTH = 8
+"""A rate limiter passes a small probe at full speed, which says nothing about a larger one."""
 MIN_PROBE_S = 0.15
 PROBE_LATENCIES = 5
 """To measure the bandwidth, an all-reduce must take MIN_PROBE_S, and this many latencies."""
@@ -95,14 +97,18 @@ class Handshake:
                 duration_s = min(duration_s, self._wait_timed(n_bytes))
             if duration_s > long_s or n_bytes >= MAX_PROBE_BYTES:
                 break
-            n_bytes *= 2
+            # Each probe takes some round trips, so it grows by as much as would not be too long.
+            growth = min(MAX_PROBE_GROWTH, max(2, int(long_s / duration_s)))
+            n_bytes = min(MAX_PROBE_BYTES, growth * n_bytes)
         if duration_s <= long_s:  # one short timing says little, and may decide for the whole run
             further_s = [self._wait_timed(n_bytes) for _ in range(FAST_TIMINGS - 1)]
             duration_s = statistics.median([duration_s, *further_s])
         cpu_s = time.process_time() - begin_cpu_s
         is_busy = cpu_s > MIN_BUSY_SHARE * (time.perf_counter() - begin_s)
         is_cpu_bound = n_bytes >= MAX_PROBE_BYTES and any(self.wait_gathered(is_busy, bool))
-        return AllReduceCost(latency_s, n_bytes / duration_s, is_cpu_bound)
+        # On a fast link with a long delay, the transfer may be lost in the noise of the latency.
+        transfer_s = max(duration_s - latency_s, duration_s / 2)
+        return AllReduceCost(latency_s, n_bytes / transfer_s, is_cpu_bound)
 
     def _wait_timed(self, n_bytes: int) -> float:
         values = torch.zeros(n_bytes // 4, dtype=torch.float32, device=self._device)
