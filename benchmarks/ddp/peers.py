@@ -36,7 +36,7 @@ from shared.stored_runs import Runs, StoredRuns, add_options
 
 NAME = "ddp_peers"
 STEPS = 400
-TASKS = {"transformer": {"batch_size": 24, "lr": 0.008}, "resnet": {"batch_size": 48, "lr": 0.2}}
+TASKS = {"transformer": {"batch_size": 12, "lr": 0.008}, "resnet": {"batch_size": 48, "lr": 0.2}}
 """The batch of one host, and the learning rate at which the search for DDP's begins."""
 PEERS = {"diloco": "Streaming DiLoCo", "powersgd": "PowerSGD", "post-local": "post-local SGD"}
 MIN_SPEEDUPS = {10: 1.0, 100: 1.3}

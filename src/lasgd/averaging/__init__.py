@@ -6,6 +6,7 @@ node_averager   the same for the GPUs of one machine, which `node_group` connect
 communicator    the thread that runs the rounds
 reducer         computes the mean of one round over the group
 placement       keeps the averages on the GPU or on the host
+spare_cores     gives the communicator more threads
 
 interface/      the requests that an algorithm yields, and the status that ranks exchange
 agreement/      what all ranks agree on: the pace of the rounds and their wire format

@@ -20,6 +20,7 @@ from typing import Any
 
 from torch import Tensor
 
+from lasgd.averaging import spare_cores
 from lasgd.averaging.agreement.lifecycle import RunLifecycle
 from lasgd.averaging.agreement.run_state import EndReason, RunState
 from lasgd.averaging.interface.requests import (
@@ -270,6 +271,8 @@ class Communicator(BackgroundThread):
     # The background thread
 
     def _run(self) -> None:
+        elements = self.rounds.replica.store.max_fragment_size
+        spare_cores.use_threads(spare_cores.count_threads(elements))
         self._run_rounds()
         if self._is_active():
             self._enter_ending_if_agreed()
