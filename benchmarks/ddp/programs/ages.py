@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+import lasgd
 from lasgd.averaging.interface.status import StalenessStats
 from lasgd.averaging.model.replica import Replica
 
@@ -88,5 +89,6 @@ for step in range(STEPS):
     optimizer.zero_grad()
 record = {name: fmean(values) for name, values in spans.items()}
 record["cycle"] = 4 * (STEPS - SKIPPED_STEPS) / len(spans["round"])
+record["bits"] = lasgd.stats()["lasgd/wire_bits"]
 print(f"\nRESULT {json.dumps(record)}", flush=True)
 dist.destroy_process_group()

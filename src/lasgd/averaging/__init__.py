@@ -4,6 +4,7 @@ lasgd           the algorithm, as two coroutines; start here
 averager        `Averager`, which runs them for one rank; `round_options` has its settings
 node_averager   the same for the GPUs of one machine, which `node_group` connects
 communicator    the thread that runs the rounds
+timetable       when that thread begins a round
 reducer         computes the mean of one round over the group
 placement       keeps the averages on the GPU or on the host
 spare_cores     gives the communicator more threads

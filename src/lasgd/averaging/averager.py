@@ -242,6 +242,8 @@ class Averager:
         finally:
             self.replica.spare(None)
         self.write_monitor.step_done()
+        if self.replica.has_next_copy:
+            self.communicator.rounds.timetable.add_boundary(counters.step_s)
         if self.placement is not None and self.placement.decide():
             self._notes.append(self.describe_place())
 

@@ -45,6 +45,7 @@ from lasgd.averaging.interface.status import (
 )
 from lasgd.averaging.placement import Placement
 from lasgd.averaging.reducer import Reducer
+from lasgd.averaging.timetable import Timetable
 from lasgd.errors import DivergenceError, InternalError, PeerError
 from lasgd.system.timeouts import MAX_TIMEOUT_S
 
@@ -67,6 +68,7 @@ class Rounds:
         """By default a rank may pause for any time, and the owner detects a lost rank."""
         self.arrived_s: float | None = None
         """The `time.perf_counter()` at which the latest mean arrived."""
+        self.timetable = Timetable()
         self._run_state = run_state
         self._due_s: float | None = None  # None if the next round has not been scheduled
         # The next header reports these two values of the previous round, to measure the link.
@@ -74,15 +76,23 @@ class Rounds:
         self._is_typical = False
         self._thread_s: float | None = None  # the thread's CPU time when the latest round began
 
-    def schedule(self, delay_s: float) -> float:
-        """Returns the `time.perf_counter()` of the next round, `delay_s` after the latest mean."""
-        previous_end_s = self.arrived_s or time.perf_counter()
-        self._due_s = previous_end_s + delay_s
-        return self._due_s
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the next round begins at once. Wake the timetable when that becomes true."""
+        return False
 
-    def wait_due(self, due_s: float, closing: threading.Event) -> None:
-        """Sleeps until the `time.perf_counter()` of the next round, or until `closing` is set."""
-        closing.wait(max(0.0, due_s - time.perf_counter()))
+    def wait_due(self, pause_s: float, closing: threading.Event) -> None:
+        """Sleeps for about `pause_s` after the latest mean, unless `closing` is set."""
+        interval_s = self._run_state.pace.round_interval_s if pause_s else 0.0
+        previous_end_s = self.arrived_s or time.perf_counter()
+        due_s = self.timetable.schedule(previous_end_s + pause_s, interval_s)
+        self.replica.copy_schedule.expect_rounds(due_s, interval_s)
+        # `schedule` has discarded any earlier call of `wake`, so its causes are checked afterwards.
+        if closing.is_set() or self.is_urgent:
+            self.timetable.wake()
+        self._due_s = self.timetable.wait_due()
+        # This round begins now, so step boundaries during it copy for the following one.
+        self.replica.copy_schedule.expect_rounds(due_s + interval_s, interval_s)
 
     def wait_between_rounds(self) -> None:
         """Called before each snapshot. It may block, and use the group."""
@@ -266,6 +276,7 @@ class Communicator(BackgroundThread):
         """Asks the background thread to exit as soon as possible. The training thread calls it."""
         # Each of these calls ends a different wait of that thread.
         super().close()
+        self.rounds.timetable.wake()
         self.has_loop_ended.set()
 
     # The background thread
@@ -323,13 +334,7 @@ class Communicator(BackgroundThread):
 
         if self._placement is not None:
             self._placement.move_if_due()
-        due_at_s = self.rounds.schedule(pause_s)
-        interval_s = self._run_state.pace.round_interval_s if pause_s else 0.0
-        copy_schedule = self.rounds.replica.copy_schedule
-        copy_schedule.expect_rounds(due_at_s, interval_s)
-        self.rounds.wait_due(due_at_s, self._closing)
-        # This round begins now, so step boundaries during it copy for the following one.
-        copy_schedule.expect_rounds(due_at_s + interval_s, interval_s)
+        self.rounds.wait_due(pause_s, self._closing)
         if not self._is_active():
             return StopResponse()
 

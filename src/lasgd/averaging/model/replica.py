@@ -449,6 +449,12 @@ class Replica:
             store.lock.release()
 
     @property
+    def has_next_copy(self) -> bool:
+        """Whether the fragment of the next round has been handed over. It takes no lock."""
+        states = self.store.states
+        return states[(self.cycle.position + 1) % len(states)].is_readable
+
+    @property
     def _copies_once(self) -> bool:
         """Whether a fragment is copied once per round, instead of being kept up to date.
 

@@ -200,14 +200,11 @@ class Board:
             wanted = min(self._wanted, default=0)
             return wanted, self._reached, self._offers.get(wanted, b"")
 
-    def wait_reached(self, timeout_s: float) -> bool:
-        """Returns True as soon as this rank has reached a position that wants a mean."""
-
-        def has_reached() -> bool:
-            return self._is_closed or min(self._wanted, default=math.inf) <= self._reached
-
+    @property
+    def has_reached_pause(self) -> bool:
+        """Whether this rank has reached a position that wants a mean."""
         with self._changed:
-            return self._changed.wait_for(has_reached, timeout_s)
+            return min(self._wanted, default=math.inf) <= self._reached
 
     def wait_holding(self, mean: HeldMean) -> None:
         """Offers a `mean`, and blocks for as long as this rank or a client may still take it."""
@@ -287,6 +284,8 @@ class Board:
                 self._offers.setdefault(position, statistics)
         self._unreported.add(position)
         self._report_passed()
+        if self.has_reached_pause:
+            self._averager.communicator.rounds.timetable.wake()
 
     def _add_mean(self, source: int, mean: HeldMean) -> None:
         self._means[source] = mean
@@ -384,10 +383,10 @@ class PausingRounds(Rounds):
         self._link_share = link_share
         self._status = 0, 0, b""
 
-    def wait_due(self, due_s: float, closing: threading.Event) -> None:
-        """Sleeps until the round is due, or until this rank has reached a pause."""
-        if self._board.wait_reached(due_s - time.perf_counter()):
-            self._due_s = None
+    @property
+    def is_urgent(self) -> bool:
+        """Whether the program waits for the mean."""
+        return self._board.has_reached_pause
 
     def wait_between_rounds(self) -> None:
         """Holds the mean of a pause, or blocks until the next step if the latest was long ago."""
