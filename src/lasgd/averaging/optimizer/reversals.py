@@ -80,8 +80,9 @@ class ReversalProbe:
             return
         parameters, earlier = self._samples
         self._samples = None
-        if all(map(_has_plain_gradient, parameters)):
-            self.cosines.append(HostCopy(_cosines(earlier, _sample_gradients(parameters))))
+        later = _sample_gradients(parameters) if all(map(_has_plain_gradient, parameters)) else None
+        if later is not None and (later.shape, later.device) == (earlier.shape, earlier.device):
+            self.cosines.append(HostCopy(_cosines(earlier, later)))
 
     @torch._disable_dynamo
     def _on_pass(self, _: Tensor) -> None:
@@ -175,11 +176,13 @@ def _comparing(hook: Callable, position: int = 0) -> Callable:
     return call_and_compare
 
 
+def _first_of(gradients: Any) -> Any:
+    return gradients[0] if isinstance(gradients, tuple) and gradients else gradients
+
+
 def _compare(received: Any, returned: Any) -> None:
     """Compares two gradients, or the first of two tuples."""
-    first, second = (
-        each[0] if isinstance(each, tuple) and each else each for each in (received, returned)
-    )
+    first, second = map(_first_of, (received, returned))
     if not (_is_plain(first) and _is_plain(second)) or first is second:
         return
     if (first.shape, first.device) == (second.shape, second.device) and first.numel() > 1:
