@@ -16,6 +16,7 @@ from shared import (
     readme_blocks,
     research_blocks,
     rule_blocks,
+    speed_blocks,
     spot_blocks,
     user_blocks,
 )
@@ -57,6 +58,7 @@ BLOCKS = {
     "memory": cost_blocks.memory,
     "networks": user_blocks.networks,
     "paper_clusters": research_blocks.paper_clusters,
+    "peers": speed_blocks.peer_times,
     "run_cards": run_cards,
     "selftest_forecast": ddp_blocks.selftest_forecast,
     "selftest_output": ddp_blocks.selftest_output,

@@ -49,7 +49,7 @@ def tasks(results: Mapping[str, Result]) -> str:
 
 def ablation(results: Mapping[str, Result]) -> str:
     """Tabulates the efficiency of each variant beside that of the default rule."""
-    runs = _runs(results)
+    runs = results["ablation"]["figures"]["runs"]
     rows = [["variant", "task", "cluster", "seeds", "default", "variant"]]
     for name, variant in VARIANTS.items():
         for case in variant.cases:

@@ -5,7 +5,7 @@
 
     two, eight, many   2, 8 and 32 ranks, with DDP's best learning rate
     rates, long        half and twice that rate, and four times the steps, for DDP too
-    ablation           the variants of the rule in variants.py
+    ablation           the variants of the rule in variants.py; give it --out results/ablation.json
 
 The joint batch is the same for any number of ranks, and the mean that a DDP program would save is
 evaluated. Stored runs are not repeated, so delete the result when the update rule changes.
@@ -87,7 +87,7 @@ def main() -> int:
     stored_runs.add_options(parser)
     parser.add_argument("--data", type=Path, required=True, help="CIFAR-10")
     parser.add_argument("--cache", type=Path, help="a folder in which the decoded images are kept")
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS[:-1])
     parser.add_argument("--tasks", nargs="+", choices=TASKS | SPECIAL, default=[*TASKS, *SPECIAL])
     parser.add_argument("--ranks", nargs="+", type=int, default=[2, 8, 32])
     parser.add_argument("--delays", nargs="+", type=int, default=[1, 10, 100])

@@ -4,6 +4,7 @@
 
 The peers are torchft's Streaming DiLoCo, and PyTorch's PowerSGD hook and post-local SGD. torchft
 needs an environment of its own, with the same PyTorch, because it has no build for Python 3.14.
+torchft 0.2 also needs `opentelemetry-sdk==1.39.*`, whose telemetry it leaves off.
 
 A transformer and a ResNet train with real compute. Each peer's settings are searched one at a
 time with the first seed, for the shortest time to DDP's loss. That is the duration of the run

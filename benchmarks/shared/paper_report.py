@@ -4,6 +4,7 @@ A method that finishes sooner may end less accurate. Its *speedup* is therefore 
 shorter synchronous run that would end with the same accuracy, divided by its own duration.
 """
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -95,11 +96,13 @@ def figure_data(
 
 def draw(data: Mapping[str, Any], path: Path) -> None:
     """Plots the final accuracy against the duration, with a panel for each cluster."""
-    columns = 3 if len(data) % 3 == 0 else min(4, len(data))
-    panel_rows = len(data) // columns
+    columns = len(data) if len(data) <= 4 else 3
+    panel_rows = math.ceil(len(data) / columns)
     figure = pyplot().figure(figsize=(10.4, 0.9 + 2.7 * panel_rows), layout="constrained")
     panels = figure.subplots(panel_rows, columns, sharey="row", squeeze=False)
-    for axes, (title, curves) in zip(panels.flat, data.items(), strict=True):
+    for axes in panels.flat[len(data) :]:
+        axes.set_visible(False)
+    for axes, (title, curves) in zip(panels.flat, data.items(), strict=False):
         if not curves["sync_sgd"]:
             axes.set(title=title, xticks=[])
             axes.text(0.5, 0.5, "no result", ha="center", transform=axes.transAxes)

@@ -60,7 +60,6 @@ CLUSTERS = [
     Cluster(8, 1),
     Cluster(32, 10),
     Cluster(32, 10, has_straggler=True),
-    Cluster(32, 1),
 ]
 
 
