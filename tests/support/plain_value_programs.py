@@ -95,6 +95,16 @@ def sums_of_shards():
     sums["per layer"] = summed(torch.tensor([(each < 0).sum().item() for each in weights]))
     sums["by shape"] = summed(torch.tensor(sum(math.prod(each.shape) for each in weights)))
     model(torch.zeros(1, 24))  # another iteration
+    sums["list"] = summed(torch.tensor(sum(weights[0].flatten().tolist())))
+    sums["array"] = summed(torch.tensor(float((weights[0].numpy() ** 2).sum())))
+    model(torch.zeros(1, 24))
+
+    @torch.compile(backend="aot_eager")
+    def double_locally(tensor):
+        return 2 * tensor._local_tensor
+
+    doubled = double_locally(model[0].weight.grad).sum()
+    sums["compiled"] = summed(doubled, group=own_mesh.get_group(own_mesh.ndim - 1))
 
     totals = torch.zeros(3)
     totals[2] = loss
@@ -132,7 +142,7 @@ def other_collectives_of_shards():
 
     @torch.compile(backend="aot_eager", fullgraph=True)
     def sum_locally(tensor):
-        return tensor.to_local().square().sum()
+        return tensor._local_tensor.pow(4).sum()
 
     calls = {
         "numpy": lambda: dist.all_reduce(torch.tensor(abs(local.numpy()).sum() / 7)),

@@ -103,6 +103,15 @@ class OwnShards:
             self._has_read_values = True
             if function == "numpy":
                 self._arrays.append(weakref.ref(result))
+            if function in ("tolist", "numpy") and tensor.is_floating_point():
+                self._add_usual_sums(marks.unmarked(tensor).detach())
+
+    def _add_usual_sums(self, values: Tensor) -> None:
+        """Keeps the sums that Python or NumPy is most likely to form of a shard's elements."""
+        values = values.cpu().double()
+        sums = {"sum": values.sum(), "magnitudes": values.norm(1), "squares": values.norm() ** 2}
+        for name, total in sums.items():
+            self._numbers.add(name, total.item(), self.share(total).item())
 
     def replace_number(self, number: float) -> float:
         """Returns the plain program's value of an operand, such as a shard's size."""

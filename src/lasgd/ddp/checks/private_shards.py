@@ -5,8 +5,9 @@ The library that owns the attribute reads it in every operation, and must get th
 
 import sys
 from collections.abc import Callable
-from types import FrameType
 from typing import Any
+
+import torch
 
 from lasgd.ddp.checks.marks import Marked, unmarked
 
@@ -20,9 +21,14 @@ class MarkingAttribute:
     def __init__(self, kind: type, name: str, mark: Callable[[Any, Any], Any]):
         """Adds itself to the class. The program then gets `mark(instance, value)`."""
         self._name = name
-        self._mark = mark
+        self._mark = torch._disable_dynamo(mark)
         self._slot = vars(kind).get(name)
         setattr(kind, name, self)
+        # After a graph break, the compiler would try these as functions of the program, and fail.
+        from torch._dynamo.eval_frame import skip_code
+
+        for method in (self.__get__, self.__set__):
+            skip_code(method.__code__)
 
     def __get__(self, instance: Any, kind: type | None = None) -> Any:
         if instance is None:
@@ -33,7 +39,12 @@ class MarkingAttribute:
             value = vars(instance)[self._name]
         else:
             raise AttributeError(self._name)
-        return self._mark(instance, value) if self._is_program(sys._getframe(1)) else value
+        # PyTorch's C++ code has no frame of its own, so its reads seem to come from its caller.
+        reader = sys._getframe(1)
+        if self._name not in reader.f_code.co_names and self._name not in reader.f_code.co_consts:
+            return value
+        package = reader.f_globals.get("__name__", "").partition(".")[0]
+        return value if package in OWNERS else self._mark(instance, value)
 
     def __set__(self, instance: Any, value: Any) -> None:
         if isinstance(value, Marked):
@@ -48,10 +59,3 @@ class MarkingAttribute:
             self._slot.__delete__(instance)
         else:
             del vars(instance)[self._name]
-
-    def _is_program(self, reader: FrameType) -> bool:
-        # PyTorch's C++ code has no frame of its own, so its reads seem to come from its caller.
-        code = reader.f_code
-        if self._name not in code.co_names and self._name not in code.co_consts:
-            return False
-        return reader.f_globals.get("__name__", "").partition(".")[0] not in OWNERS

@@ -19,14 +19,9 @@ from lasgd.ddp.interception.program_calls import Call
 from lasgd.ddp.wrappers.shards import Grid, current_grid
 from lasgd.errors import ConfigurationError
 
-_plain_shards = 0
-"""The plain program's number of shards. Compiled code can read it, unlike the grid."""
-
 
 def use_row(grid: Grid, mesh: DeviceMesh) -> None:
     """Gives the `grid` a mesh of its row, in place of the program's `mesh`."""
-    global _plain_shards
-    _plain_shards = mesh.size(-1)
     names = mesh.mesh_dim_names and mesh.mesh_dim_names[-1:]
     grid.mesh = DeviceMesh.from_group(grid.row, mesh.device_type, mesh_dim_names=names)
     if grid.own_shards:
@@ -46,14 +41,7 @@ def _marking(original: Callable) -> Callable:
     @functools.wraps(original)
     def to_local(self: DTensor, *args: Any, **kwargs: Any) -> Tensor:
         local = original(self, *args, **kwargs)
-        if not torch.compiler.is_compiling():
-            return _mark_local(self, local)
-        # Compiled code passes the mark on without a plain value, so a sum over all ranks stops.
-        is_shard = any(each.is_shard() for each in self.placements)
-        is_smaller = self.device_mesh.size() < _plain_shards
-        if is_shard and is_smaller and type(local) is Tensor:
-            return local.as_subclass(marks.Marked)
-        return local
+        return local if torch.compiler.is_compiling() else _mark_local(self, local)
 
     return to_local
 
@@ -82,9 +70,9 @@ def _on_row_mesh(original: Callable) -> Any:
     def from_local(
         local_tensor: Tensor, device_mesh: Any = None, placements: Any = None, **options: Any
     ) -> DTensor:
-        if isinstance(local_tensor, marks.Marked):
+        if isinstance(local_tensor, marks.Marked) and not torch.compiler.is_compiling():
             local_tensor = marks.unmarked(local_tensor)
-            grid = None if torch.compiler.is_compiling() else current_grid()
+            grid = current_grid()
             if grid and device_mesh is not None and device_mesh != grid.mesh:
                 placements = _place_on_row(placements or [Replicate()])
                 device_mesh = grid.mesh
