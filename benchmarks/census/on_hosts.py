@@ -39,7 +39,9 @@ def measure(case: Case, seed: int) -> dict:
     link = link_for(case.delay, step_s, 4 * FlatLayout(task.model()).size, case.ranks)
     with tempfile.TemporaryDirectory() as folder:
         command = [PROGRAM, case.task, seed, step_s]
-        outcome = run_on_hosts("lasgd", command, Path(folder), link, (case.ranks, 1), uses_torchrun=False)
+        outcome = run_on_hosts(
+            "lasgd", command, Path(folder), link, (case.ranks, 1), uses_torchrun=False
+        )
     messages = outcome.timing()["messages"]
     [loss] = re.findall(r"FINAL (\S+)", outcome.logs[0])
     return {"loss": float(loss), "messages": messages}

@@ -24,7 +24,8 @@ def peer_times(results: Mapping[str, Result]) -> str:
                 found = peers.find_estimate(runs, task, method, delay)
                 settings = peers.find_results(runs, task, method, delay)[0]["settings"]
                 tuned = [f"{key} {settings[key]:g}" for key in settings.keys() - COMMON_SETTINGS]
-                times = f"{1e3 * found.step_s:.0f}", f"{found.efficiency:.2f}", f"{found.time_s:.1f}"
+                times = [f"{1e3 * found.step_s:.0f}", f"{found.efficiency:.2f}"]
+                times.append(f"{found.time_s:.1f}")
                 rows.append([label, str(delay), name, ", ".join(sorted(tuned)), *times])
     return table(rows)
 

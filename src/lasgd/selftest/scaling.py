@@ -83,13 +83,13 @@ class Scenario:
 
 
 def read_efficiency(machines: int, delay_steps: float) -> float:
-    """Interpolates the census in the logarithms. Above its largest D, the last slope continues."""
+    """Interpolates the census in the logarithms. Above its largest D, the worst slope goes on."""
     exponent = math.log10(delay_steps)
     exponents = np.log10(CENSUS_DELAYS)
-    by_machines = []
-    for values in CENSUS_EFFICIENCY.values():
-        beyond = (values[-1] / values[-2]) ** max(0.0, exponent - exponents[-1])
-        by_machines.append(np.interp(exponent, exponents, values) * beyond)
+    rows = CENSUS_EFFICIENCY.values()
+    slope = min(values[-1] / values[-2] for values in rows)
+    beyond = slope ** max(0.0, exponent - exponents[-1])
+    by_machines = [np.interp(exponent, exponents, values) * beyond for values in rows]
     return float(np.interp(math.log2(machines), np.log2(list(CENSUS_EFFICIENCY)), by_machines))
 
 
