@@ -42,6 +42,7 @@ def run_cards(results: Mapping[str, Result]) -> str:
 
 BLOCKS = {
     "ablation": census_blocks.ablation,
+    "ages": speed_blocks.ages,
     "backend_rate": cost_blocks.backend_rate,
     "census": census_blocks.summary,
     "census_tasks": census_blocks.tasks,
