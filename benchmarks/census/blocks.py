@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
+from census import on_hosts
 from census.runs import ROWS, Row, geometric_mean
 from census.tasks import HELD_OUT, TASKS
 from census.variants import VARIANTS
@@ -44,6 +45,15 @@ def tasks(results: Mapping[str, Result]) -> str:
     for task in TASKS:
         cells = [_format(column.efficiencies(runs, [task]).get(task)) for column in columns]
         rows.append([f"`{task}`, held out" if task in HELD_OUT else f"`{task}`", *cells])
+    return table(rows)
+
+
+def hosts(results: Mapping[str, Result]) -> str:
+    """Tabulates the efficiency on real hosts, beside that in virtual time."""
+    real_runs = results["census_hosts"]["figures"]["runs"]
+    rows = [["task", "hosts", "real", "virtual time"]]
+    for case, values in on_hosts.efficiencies(real_runs, _runs(results)).items():
+        rows.append([f"`{case.task}`", str(case.ranks), *map(_format, values)])
     return table(rows)
 
 
