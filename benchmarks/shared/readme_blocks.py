@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from statistics import fmean
 
 from census.runs import ROWS, geometric_mean
+from lasgd.errors import format_count
 from shared.cost_blocks import bytes_per_parameter
 from shared.ddp_blocks import TRAINER_LABELS, imagenet_values, measured
 from shared.markdown import paragraph, value_range
@@ -52,6 +53,7 @@ def _more_machines(results: Mapping[str, Result]) -> list[str]:
     runs = results["census"]["figures"]["runs"]
     rows = {row.label: row for row in ROWS}
     two, eight = (rows[f"{ranks} ranks, D = 10"].efficiencies(runs) for ranks in (2, 8))
+    seeds = format_count(rows["8 ranks, D = 10"].seeds(runs), "seed")
     values = measured(results["ddp_sharded"])
     fsdp, zero = (values[f"{name}, four hosts: efficiency"]["value"] for name in ("fsdp", "zero3"))
     return [
@@ -59,7 +61,7 @@ def _more_machines(results: Mapping[str, Result]) -> list[str]:
         f"[{len(two)} simulated tasks](docs/results/census.md) is on average worth",
         f"{geometric_mean(two.values()):.2f} steps of DDP on two machines, and",
         f"{geometric_mean(eight.values()):.2f} on eight, where the worst task has",
-        f"{min(eight.values()):.2f}. Slower links lose more still. A step of a",
+        f"{min(eight.values()):.2f} ({seeds}). Slower links lose more still. A step of a",
         "[sharded program](docs/results/users.md#sharded-programs) on four hosts is worth",
         f"{fsdp:.2f} with FSDP2, and {zero:.2f} with ZeRO-3 on a slower link.",
     ]

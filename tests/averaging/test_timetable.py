@@ -2,8 +2,6 @@
 
 import time
 
-import pytest
-
 from lasgd.averaging.timetable import Timetable
 
 HOUR_S = 3600.0
@@ -13,15 +11,16 @@ def test_the_last_boundary_before_a_round_is_due_begins_it():
     timetable = Timetable()
     due_s = timetable.schedule(time.perf_counter() + HOUR_S, HOUR_S)
     timetable.add_boundary(step_s=HOUR_S)
+    assert timetable._alarm.is_set()  # or the next line would take an hour
     assert timetable.wait_due() < due_s - HOUR_S / 2
 
 
 def test_an_earlier_boundary_and_an_earlier_call_of_wake_begin_no_round():
     timetable = Timetable()
     timetable.wake()
-    due_s = timetable.schedule(time.perf_counter() + 0.01, HOUR_S)
-    timetable.add_boundary(step_s=-HOUR_S)
-    assert timetable.wait_due() == pytest.approx(due_s, abs=0.005)
+    timetable.schedule(time.perf_counter() + HOUR_S, HOUR_S)
+    timetable.add_boundary(step_s=HOUR_S / 10)
+    assert not timetable._alarm.is_set()
 
 
 def test_a_round_that_has_begun_early_does_not_bring_the_next_forward():

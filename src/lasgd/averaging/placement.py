@@ -56,7 +56,7 @@ class Placement:
         if not self.is_decided:
             return
         fences = self._replica.fences
-        is_pinned = fences.may_pin
+        is_first_call = not fences.may_pin
         fences.may_pin = True
         if self.wants_device:
             try:
@@ -70,7 +70,7 @@ class Placement:
         elif not fences.is_on_host and self._is_short_of_memory():
             self._move(to_host=True)
             self._warn("the GPU is running out of memory, so the averages have moved to the host")
-        if fences.is_on_host and not is_pinned:
+        if fences.is_on_host and is_first_call:
             self._move(to_host=True)  # into pinned memory
 
     def _is_short_of_memory(self) -> bool:

@@ -11,9 +11,9 @@ import torch
 from lasgd.system import host
 
 MAX_THREADS = 4
-"""A round is limited by the memory's bandwidth, which further threads would only share."""
 MIN_ELEMENTS = 2**20
-"""For a smaller fragment, waking the threads takes as long as they save."""
+"""The memory's bandwidth limits a round, and waking threads takes time. Both values are judgments:
+only two threads and large fragments have been measured."""
 
 
 def count_threads(fragment_elements: int) -> int:

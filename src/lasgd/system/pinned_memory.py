@@ -5,8 +5,8 @@ freed. Both would waste gigabytes on buffers that are as large as a model.
 """
 
 import contextlib
-import threading
 import weakref
+from collections import deque
 from collections.abc import Iterator
 
 import torch
@@ -16,7 +16,8 @@ LARGE_BYTES = 2**24
 ROUNDING = "pinned_max_round_threshold_mb"
 """The allocator's setting for the size above which it does not round."""
 
-_has_freed = threading.Event()
+# A finalizer may interrupt any code, so it must not take a lock, as setting an Event would.
+_freed: deque[bool] = deque(maxlen=1)
 
 
 def allocate(size: int, dtype: torch.dtype) -> Tensor:
@@ -26,14 +27,14 @@ def allocate(size: int, dtype: torch.dtype) -> Tensor:
     release_freed()
     with _without_rounding():
         tensor = torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
-    weakref.finalize(tensor.untyped_storage(), _has_freed.set).atexit = False
+    weakref.finalize(tensor.untyped_storage(), _freed.append, True).atexit = False
     return tensor
 
 
 def release_freed() -> None:
     """Returns large buffers that are no longer used to the system, which may wait for the GPU."""
-    if _has_freed.is_set():
-        _has_freed.clear()
+    if _freed:
+        _freed.clear()
         if hasattr(torch.accelerator, "empty_host_cache"):  # which older releases lack
             torch.accelerator.empty_host_cache()
 
@@ -42,10 +43,10 @@ def release_freed() -> None:
 def _without_rounding() -> Iterator[None]:
     """Changes the allocator's setting for the block, unless the program has its own."""
     read = getattr(torch._C, "_accelerator_getAllocatorSettings", None)
-    settings = read() if read else ROUNDING
-    if ROUNDING in settings:
+    if read is None or ROUNDING in read():  # an older release could not restore the settings
         yield
         return
+    settings = read()
 
     def set_threshold(megabytes: int) -> None:
         # Some settings return to their defaults unless they are repeated.
@@ -57,5 +58,5 @@ def _without_rounding() -> Iterator[None]:
     try:
         yield
     finally:
-        set_threshold(2**30)
+        set_threshold(2**30)  # above any size, because omitting this setting does not reset it
         torch._C._accelerator_setAllocatorSettings(settings)

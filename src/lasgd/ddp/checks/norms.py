@@ -26,6 +26,7 @@ LENGTH = 251
 """The elements of a projection. It is prime, so that they do not follow a matrix's columns."""
 SMALL_ELEMENTS = 2**13
 JOINED_TENSORS = 128
+"""Small gradients are concatenated in groups of this many, which bounds the temporary memory."""
 MAX_INTERVAL = 32
 RECENT = 7
 """The ratio is the median of this many measurements. They are up to MAX_INTERVAL passes apart, and

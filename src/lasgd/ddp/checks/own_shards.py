@@ -20,6 +20,7 @@ from torch import Tensor
 from torch._functorch import config as functorch_config
 from torch.utils._pytree import tree_leaves
 
+from lasgd.averaging.compression.codecs import tile_size
 from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.lockstep import ranks_of
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
@@ -108,9 +109,12 @@ class OwnShards:
 
     def _add_usual_sums(self, values: Tensor) -> None:
         """Keeps the sums that Python or NumPy is most likely to form of a shard's elements."""
-        values = values.cpu().double()
-        sums = {"sum": values.sum(), "magnitudes": values.norm(1), "squares": values.norm() ** 2}
-        for name, total in sums.items():
+        totals = torch.zeros(3, dtype=torch.float64, device="cpu")
+        # A program may export a shard of gigabytes, which must not be copied whole.
+        for part in values.flatten().split(tile_size(values)):
+            exact = part.cpu().double()
+            totals += torch.stack([exact.sum(), exact.norm(1), exact.dot(exact)])
+        for name, total in zip(("sum", "magnitudes", "squares"), totals, strict=True):
             self._numbers.add(name, total.item(), self.share(total).item())
 
     def replace_number(self, number: float) -> float:
