@@ -81,7 +81,7 @@ def attach(
             (docs/how-to/optimizers.md). If False, ranks use your values unchanged.
         weighting: How much each rank's data counts if ranks have their own data. With "samples", a
             faster rank's data counts more. With "shard", all ranks count equally, as with DDP. The
-            default is "samples", with a warning if the speeds of such ranks differ
+            default begins with "samples", and changes to "shard" if the data may be unlike
             (docs/how-to/data-loading.md).
         timeout_s: The timeout of one averaging round.
         run: The folder for the checkpoints and the records of the run. If any rank's folder has a

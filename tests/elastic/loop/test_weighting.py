@@ -1,4 +1,4 @@
-"""`attach(weighting=...)` scales local steps by speed, and the default warns of unequal speeds."""
+"""`attach(weighting=...)` scales local steps by speed, and so may the default."""
 
 import threading
 
@@ -78,18 +78,18 @@ DATA = TensorDataset(torch.linspace(0, 1, 20_000)[:, None].repeat(1, 4))
 
 
 @pytest.mark.parametrize(
-    ("is_shared", "options", "warns"),
+    ("is_shared", "options", "is_by_shard"),
     [(False, {}, True), (False, {"weighting": "samples"}, False), (True, {}, False)],
     ids=["own data", "switched off", "shared dataset"],
 )
-def test_own_data_at_unequal_speeds_is_reported_unless_the_weighting_is_given(
-    is_shared, options, warns, caplog
+def test_own_data_that_cannot_be_tested_counts_equally_unless_the_weighting_is_given(
+    is_shared, options, is_by_shard, caplog
 ):
     loaders = [shard(0), shard(1)]
     if is_shared:
         loaders = [DataLoader(DATA, 32, sampler=lasgd.ElasticSampler(DATA)) for _ in range(2)]
     train_in_turns(loaders, **options)
-    assert ('pass weighting="shard"' in caplog.text) == warns
+    assert ('continues with weighting="shard"' in caplog.text) == is_by_shard
 
 
 @pytest.mark.parametrize(

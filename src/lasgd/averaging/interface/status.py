@@ -48,6 +48,7 @@ class RankRequestFlags(IntFlag):
     WRITES = 2048  # take this rank's weights or undo its write, because its script has written
     RECURRING_WRITES = 4096  # stop outer momentum, because writes keep replacing the model
     ENCRYPTED = 8192  # quantize even if the CPU is busy, because this rank encrypts what it sends
+    BY_SHARD = 16384  # weight the ranks by shard from now on, because their data may be unlike
 
 
 @dataclass(slots=True)

@@ -7,6 +7,7 @@ ending             from the last step to the final average
 mean_model         the latest mean, for evaluations
 leadership         which rank acts for the whole run
 role, node_roles   whether a rank is alone, or belongs to a multi-GPU node
-drift_correction   corrects the gradients if ranks have different data
+weighting_choice   finds out that the ranks have different data
+drift_correction   corrects their gradients then
 usage_checks       finds habits from DDP that do harm when speeds differ
 """

@@ -1,4 +1,4 @@
-"""Corrects a rank's gradients for its drift from the other ranks, with `weighting="shard"`.
+"""Corrects a rank's gradients for its drift from the other ranks, if they are weighted by shard.
 
 On different data, a rank's gradient stays large while the mean gradient shrinks. Every pause of one
 rank then moves the mean, and Adam, which divides by the rank's gradient, stalls. A control variate
@@ -105,6 +105,8 @@ class DriftCorrection(RunComponent):
     def _before_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
+        if not self._weighting.is_enabled:
+            return None
         lr_scale = self._weighting.scale(self._replica.counters.rank)
 
         def correct_after(closure: Callable[[], Any]) -> Any:

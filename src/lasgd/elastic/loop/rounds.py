@@ -18,9 +18,10 @@ from lasgd.averaging.interface.status import NO_OWNER_COLUMNS, IntervalCallback
 from lasgd.elastic.data.shared_samples import SharedData
 from lasgd.elastic.loop.drift_correction import DriftCorrection
 from lasgd.elastic.loop.run_plan import RunPlan
+from lasgd.elastic.loop.weighting_choice import UnlikeDataWatch
 from lasgd.elastic.membership.frozen_weights import TrainedParameterMonitor
 from lasgd.elastic.membership.manager import MembershipManager
-from lasgd.elastic.monitoring.round_warnings import RoundWarnings, UnlikeDataWarning
+from lasgd.elastic.monitoring.round_warnings import RoundWarnings
 from lasgd.elastic.monitoring.stats import RankStatusHistory
 from lasgd.elastic.progress.shared_state import SharedRunState
 
@@ -59,13 +60,14 @@ class ElasticRounds(Rounds):
         self._warnings = RoundWarnings(plan.group.rank, run_state)
 
         self.drift_correction: DriftCorrection | None = None
-        self._unlike_data: UnlikeDataWarning | None = None
-        weighting = run_state.shard_weighting
+        self._unlike_data: UnlikeDataWatch | None = None
+        may_weight_by_shard = plan.weights_ranks and plan.weighting != "samples"
         # The ranks of a node must keep equal gradients, but only its leader knows the drift.
-        if weighting is not None and plan.role.is_alone:
+        if may_weight_by_shard and plan.role.is_alone:
+            weighting = run_state.shard_weighting
             self.drift_correction = DriftCorrection(plan.optimizers, replica, weighting)
-        elif plan.weighting is None and plan.weights_ranks:
-            self._unlike_data = UnlikeDataWarning(replica, run_state.round_format, plan.warn)
+        if may_weight_by_shard and plan.weighting is None:
+            self._unlike_data = UnlikeDataWatch(replica, run_state, plan.warn)
 
     def wait_between_rounds(self) -> None:
         """Lets ranks join and leave. This rank may depart, or learn that the run has ended."""
@@ -102,6 +104,8 @@ class ElasticRounds(Rounds):
         self._warnings.check_link(mean.header.numpy())
         self._warnings.check_delay(self.arrived_s - begin_s, counters.samples - earlier_samples)
         self.peer_stats.update(mean.header)
+        if self._unlike_data is not None:
+            self._unlike_data.add_table(mean.header.numpy())
         if request.sent.values.numel():  # otherwise only the header was sent
             self._record("round", begin_s, self.arrived_s)
         return mean
@@ -110,8 +114,8 @@ class ElasticRounds(Rounds):
         views = self.replica.store.states[self.replica.cycle.position].views
         if self.drift_correction is not None:
             self.drift_correction.add_drift(views, get_mean)
-        elif self._unlike_data is not None:
-            self._unlike_data.add(views, get_mean)
+        if self._unlike_data is not None:
+            self._unlike_data.add_correction(views, get_mean)
 
     def _follow_membership(self) -> None:
         """Passes on a change of the averaged parameters or of the members."""

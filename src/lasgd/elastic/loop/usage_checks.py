@@ -1,13 +1,12 @@
 """Finds habits from DDP that do harm when the ranks' speeds differ.
 
 Collectives in the training loop are refused. The other checks warn of learning rate schedules that
-follow local steps, of ranks that train on the same batches, and of ranks whose own data counts more
-because they are faster.
+follow local steps, and of ranks that train on the same batches.
 """
 
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
@@ -15,11 +14,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from lasgd.averaging.averager import Averager
-from lasgd.averaging.interface.status import RankCounters, RankMetricField, RankStatusField
+from lasgd.averaging.interface.status import RankCounters, RankMetricField
 from lasgd.averaging.optimizer.step_hooks import CopySafeHook
 from lasgd.elastic.loop.run_plan import RunPlan
 from lasgd.elastic.monitoring.stats import RankStatusHistory
-from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, format_ranks
 from lasgd.system.torch_distributed import count_default_collectives
 
@@ -36,14 +34,11 @@ def batch_tensors(batch: Any) -> Iterator[Tensor]:
 
 
 OBSERVED_STEPS = 20
-"""The number of steps to observe before judging a schedule or a speed, as early steps mislead."""
+"""The number of steps to observe before judging a schedule, as early steps mislead."""
 
 MAX_LR_DIFFERENCE = 0.05
 """The tolerated difference between a rank's learning rate and the mean of all ranks, relative to
 the largest learning rate so far."""
-
-MAX_SPEED_RATIO = 1.5
-"""Ranks with their own data get a warning if one rank is this many times as fast as another."""
 
 HASHED_ELEMENTS = 4096
 """The approximate number of elements of each tensor that enter a batch's hash."""
@@ -69,12 +64,10 @@ class UsageChecks:
         """`begin` is called at the first forward pass of a loop without `Averaging.batches`."""
         self._plan = plan
         self._lifecycle = averager.lifecycle
-        self._run_state = cast(SharedRunState, averager.run_state)
         self._peer_stats = peer_stats
         self._counters = averager.counters
         self._duplicates = DuplicateBatchDetector(plan.role.module, self._counters, begin)
         self._schedule = LocalScheduleCheck(plan.optimizers[0], self._mean_lr)
-        self._checks_speeds = plan.weighting is None
         # The ranks of a node take their steps together, so they may call collectives.
         self._checks_collectives = plan.role.is_alone
         self._collectives: int | None = None  # their count at the latest step of this loop
@@ -84,7 +77,7 @@ class UsageChecks:
 
     def assume_equal_steps(self) -> None:
         """Skips the checks that concern only ranks with different numbers of steps."""
-        self._checks_speeds = self._checks_collectives = False
+        self._checks_collectives = False
 
     def begin_loop(self) -> None:
         """Called when a loop over `Averaging.batches` begins. Collectives may precede it."""
@@ -102,8 +95,6 @@ class UsageChecks:
         self._schedule.step_done()
         if self._checks_collectives:
             self._check_collectives()
-        if self._checks_speeds and self._counters.local_steps % OBSERVED_STEPS == 0:
-            self._check_speeds(table)
 
     def close(self) -> None:
         """Removes the forward hook. Idempotent."""
@@ -133,27 +124,6 @@ class UsageChecks:
         if not self._has_warned_of_collective:
             self._has_warned_of_collective = True
             self._plan.warn(COLLECTIVE_IN_LOOP)
-
-    def _check_speeds(self, table: np.ndarray) -> None:
-        """Warns once if ranks have their own data, and a fast rank's data counts much more."""
-        if self._run_state.sample_schedule is not None:
-            self._checks_speeds = False
-            return
-        measured = table[table[:, RankStatusField.LOCAL_STEPS] >= OBSERVED_STEPS]
-        columns = measured[:, [RankStatusField.LOCAL_STEPS, RankStatusField.STEP_S]]
-        if not columns.size or not columns.all():
-            return
-        # Step times alone fluctuate on a busy machine, and step counts differ after a rank joins.
-        speed_ratio = min(columns.max(axis=0) / columns.min(axis=0))
-        if speed_ratio <= MAX_SPEED_RATIO:
-            return
-        self._checks_speeds = False
-        self._plan.warn(
-            f"the ranks do not share a lasgd.ElasticSampler, and one is "
-            f"{speed_ratio:.1f} times as fast as another, so its data counts more. "
-            'If they have different kinds of data, pass weighting="shard" to attach. Otherwise, '
-            'weighting="samples" turns this warning off'
-        )
 
 
 class LocalScheduleCheck:

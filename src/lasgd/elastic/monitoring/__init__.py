@@ -2,6 +2,6 @@
 
 stats            `Averaging.stats`, and how to add a field to it
 watchdogs        a rank takes no local steps, or torchrun was killed
-round_warnings   the link is too slow, a round is held up, or the ranks have unlike data
+round_warnings   the link is too slow, or a round is held up
 component        the interface of what begins and ends with a run
 """

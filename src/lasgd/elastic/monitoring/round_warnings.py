@@ -1,4 +1,4 @@
-"""Warns if the link is too slow for the run, a round was held up, or the ranks have unlike data.
+"""Warns if the link is too slow for the run, or a round was held up.
 
 The link is judged by an estimate of what averaging gains over the fastest rank alone. Sparse rounds
 send a small part of each update. What that costs depends on the *transfers* T: how often the link
@@ -12,16 +12,10 @@ times as fast as that rank alone. The estimate only leads to advice, and never c
 """
 
 import logging
-from collections.abc import Callable
 
 import numpy as np
-from torch import Tensor
 
-from lasgd.averaging.agreement.round_plan import RoundFormat
 from lasgd.averaging.interface.status import combined_speed
-from lasgd.averaging.model.recovery import PersistenceTest
-from lasgd.averaging.model.replica import Replica
-from lasgd.averaging.tensors.fragment_views import FragmentViews
 from lasgd.elastic.progress.shared_state import SharedRunState
 
 TRANSFERS_SCALE = 0.3
@@ -123,42 +117,3 @@ class RoundWarnings:
         if expected_speedup(combined_speed(table), transfers) >= MIN_SPEEDUP:
             return None
         return transfers
-
-
-# Unlike data
-
-TESTED_ELEMENTS = 512
-"""The number of parameter elements that the test uses. They are the model's last elements, because
-the output layer differs most between ranks."""
-TEST_INTERVAL_STEPS = 8
-
-
-class UnlikeDataWarning:
-    """Tests whether the corrections keep their direction. Runs on the communicator thread."""
-
-    def __init__(self, replica: Replica, round_format: RoundFormat, warn: Callable[[str], None]):
-        self._replica = replica
-        self._format = round_format
-        self._warn = warn
-        self._test = PersistenceTest()
-        self._next_step = 0
-
-    def add(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
-        """Tests the correction of a round to which this rank has contributed."""
-        steps = self._replica.counters.local_steps
-        end = views.parameter_end
-        with_parameters = [each for each in self._replica.fragments if each.size > each.buffer_size]
-        is_last = views.fragment is with_parameters[-1]
-        # What a sparse round leaves out would look like a correction that keeps its direction.
-        is_dense = not self._format.is_sparse
-        if not (is_last and is_dense and steps >= self._next_step):
-            return
-        self._next_step = steps + TEST_INTERVAL_STEPS
-        correction = get_mean()[:end][-TESTED_ELEMENTS:] - views.sent_parameters[-TESTED_ELEMENTS:]
-        # Unfreezing parameters may change the length.
-        if len(correction) == TESTED_ELEMENTS and self._test.add(correction.sign().cpu().numpy()):
-            self._next_step = float("inf")
-            self._warn(
-                "this rank's data seems unlike that of the others, because its corrections keep "
-                'their direction. Shuffle the data across the ranks, or pass weighting="shard"'
-            )

@@ -113,7 +113,8 @@ class SharedRunState(RunState):
             seconds: The budget in seconds.
             weights_by_speed: Whether slower ranks count less in the mean. All ranks must then apply
                 their `conditions`.
-            weights_by_shard: Whether `conditions` instead makes all ranks' data count equally.
+            weights_by_shard: Whether `conditions` instead makes all ranks' data count equally. Any
+                rank can also request that during the run.
         """
         super().__init__(world_size, *schedule, **options)
         self.budget = RunBudget(samples, seconds)
@@ -125,17 +126,18 @@ class SharedRunState(RunState):
         """Seconds from the start of the run to the latest step boundary of any rank."""
         self.sample_schedule: SampleSchedule | None = None
         """Which rank trains on which samples, if the ranks share a dataset."""
-        self.shard_weighting = ShardWeighting() if weights_by_shard else None
+        self.shard_weighting = ShardWeighting(weights_by_shard)
         """The ranks' learning rate factors, if they are weighted by shard."""
         self.speeds = SpeedWeighting(weights_by_speed)
 
     # One round
 
     def _update(self, table: np.ndarray) -> None:
+        self.shard_weighting.update(self.members, table)
+        if self.shard_weighting.is_enabled:
+            self.speeds.disable()
         self.speeds.update(self.members, table)
         self._update_progress(table)
-        if self.shard_weighting is not None:
-            self.shard_weighting.update(self.members, table)
         super()._update(table)
         self.membership.plan_changes(table, has_ended=self.end is not None)
 
@@ -197,7 +199,7 @@ class SharedRunState(RunState):
     def conditions(self, counters: RankCounters, fragments: int) -> Conditions:
         """Adds the factor by which weighting scales a rank's learning rate. Thread-safe."""
         conditions = super().conditions(counters, fragments)
-        if self.shard_weighting is None:
+        if not self.shard_weighting.is_enabled:
             return conditions._replace(lr_scale=self.speeds.lr_scale(counters.rank))
         lr_scale = self.shard_weighting.scale(counters.rank)
         return conditions._replace(lr_scale=lr_scale, is_by_shard=True)

@@ -35,6 +35,7 @@ import numpy as np
 from lasgd.averaging.interface.status import (
     RankRequestFlags,
     RankStatusField,
+    is_requested,
     typical_step_s,
     unhealthy_ranks,
 )
@@ -125,6 +126,16 @@ class SpeedWeighting:
         self._weights: dict[int, float] = {}
         self._lr_scales: dict[int, float] = {}
 
+    def disable(self) -> None:
+        """Makes all ranks count as equally fast from now on."""
+        self._is_enabled = False
+        self._weight_equally()
+
+    def _weight_equally(self) -> None:
+        self._counted_speeds = {}
+        self._weights = {}
+        self._lr_scales = {}
+
     def weight(self, rank: int, has_update: bool = True) -> float:
         """Returns the weight of a rank in the mean, which is 1 for the fastest ranks."""
         if not has_update:
@@ -164,9 +175,7 @@ class SpeedWeighting:
         contributing = [rank for rank in members if rank not in unhealthy] or members
         highest = max(counts[rank] for rank in contributing)
         if min(counts.values()) >= EQUAL_SPEED * highest:
-            self._counted_speeds = {}
-            self._weights = {}
-            self._lr_scales = {}
+            self._weight_equally()
             return
 
         min_weight = MIN_TOTAL_WEIGHT / len(members)
@@ -239,7 +248,9 @@ class ShardWeighting:
     Only one thread may call `update`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, is_enabled: bool = True):
+        self.is_enabled = is_enabled
+        """Whether the run is weighted by shard. It never stops being so."""
         self.corrects_drift = False
         """Whether all training ranks have requested drift correction in the latest round."""
         self.steps_per_round = 0.0
@@ -256,6 +267,9 @@ class ShardWeighting:
 
         Ranks whose loops have ended are ignored.
         """
+        self.is_enabled = self.is_enabled or is_requested(table, RankRequestFlags.BY_SHARD)
+        if not self.is_enabled:
+            return
         requests = table[table[:, RankStatusField.LEFT] == 0, RankStatusField.REQUESTS].astype(int)
         self.corrects_drift = bool((requests & RankRequestFlags.CORRECT_DRIFT).all())
 
