@@ -139,7 +139,7 @@ class Averager:
         self.override = self._create_override(model) if adapts_steps else None
         self._probes = self._create_probes() if self._has_peers else []
         self._description = ""
-        self._had_several_objectives = False
+        self._has_suspected_game = False
         self._describe_rule(Conditions(group.world_size, group.world_size))
         # ComputeGradient and StepOptimizer in turn, from `start` on.
         self._request: Request | None = None
@@ -252,8 +252,9 @@ class Averager:
         if self.override is not None:
             self.override.follow_corrections()
             lr_scale = self.override.lr_scale
-            if self.override.objectives.has_several and not self._had_several_objectives:
-                self._had_several_objectives = is_due = True
+            objectives = self.override.objectives
+            if (objectives.has_several or objectives.doubt) and not self._has_suspected_game:
+                self._has_suspected_game = is_due = True
         counters.record_training(lr_scale, sum(len(each.state) for each in self.optimizers))
         if is_due:
             self._describe_rule(self.conditions())

@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.utils.checkpoint import checkpoint
 
 import lasgd
 from faults.scripts import Machine, run_script
@@ -220,6 +221,84 @@ def with_noise_and_a_clamping_hook(first, second, step):
 @pytest.mark.parametrize("iteration", [maximizing_by_hand, with_noise_and_a_clamping_hook])
 def test_other_changes_of_gradients_keep_the_outer_momentum(iteration):
     assert momenta_after(20, iteration) == {MOMENTUM}
+
+
+def update_of_one_optimizer(iteration, momentum=0.0, steps=8):
+    """Returns the outer momentum and the description of one RMSprop for two networks."""
+    generator, critic = torch.nn.Linear(4, 4), torch.nn.Linear(4, 1)
+    parameters = [*generator.parameters(), *critic.parameters()]
+    optimizer = torch.optim.RMSprop(parameters, momentum=momentum)
+    override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    for step in range(steps):
+        with torch.autocast("cpu"):
+            iteration(generator(torch.ones(2, 4)), generator, critic, step)
+        optimizer.step()
+        optimizer.zero_grad()
+    override.close()
+    return override.outer_momentum_of(critic.weight), override.describe(CONDITIONS)
+
+
+def discarding_a_gradient(fake, generator, critic, step):
+    critic(fake).sum().backward()
+    critic.zero_grad()
+    (-critic(fake.detach())).sum().backward()
+
+
+def naming_the_inputs(fake, generator, critic, step):
+    score = critic(fake).sum()
+    score.backward(inputs=list(generator.parameters()), retain_graph=True)
+    (-score).backward(inputs=list(critic.parameters()))
+
+
+def freezing_within_one_pass(fake, generator, critic, step):
+    score = critic.requires_grad_(False)(fake)
+    (score - critic.requires_grad_(True)(fake.detach())).sum().backward()
+
+
+def taking_turns(fake, generator, critic, step):
+    is_critics_turn = step % 6 < 5
+    (-critic(fake.detach()) if is_critics_turn else critic(fake)).sum().backward()
+
+
+def reversing_in_compiled_code(fake, generator, critic, step):
+    def play(noise):
+        return critic(ScaledGradient.apply(generator(noise), -1)).sum()
+
+    torch.compile(play, backend="aot_eager")(torch.ones(2, 4)).backward()
+
+
+@pytest.mark.parametrize(
+    "iteration",
+    [
+        discarding_a_gradient,
+        naming_the_inputs,
+        freezing_within_one_pass,
+        taking_turns,
+        pytest.param(reversing_in_compiled_code, marks=[pytest.mark.slow, pytest.mark.smoke]),
+    ],
+)
+def test_an_optimizer_without_momentum_is_left_unchanged_if_it_may_play_a_game(iteration):
+    momentum, description = update_of_one_optimizer(iteration)
+    assert momentum == 0
+    assert description.startswith("RMSprop with your hyperparameters, because")
+
+
+def test_an_optimizer_with_momentum_is_adapted_although_it_may_play_a_game():
+    assert update_of_one_optimizer(discarding_a_gradient, momentum=0.9)[0] == MOMENTUM
+
+
+def accumulating(fake, generator, critic, step):
+    critic(fake).sum().backward(retain_graph=True)
+    critic(fake).square().sum().backward()
+
+
+def with_reentrant_checkpointing(fake, generator, critic, step):
+    checkpoint(critic, fake, use_reentrant=True).sum().backward()
+
+
+@pytest.mark.parametrize("iteration", [accumulating, with_reentrant_checkpointing])
+def test_an_optimizer_without_momentum_is_adapted_if_its_passes_are_alike(iteration):
+    assert update_of_one_optimizer(iteration)[0] == MOMENTUM
 
 
 def test_the_hooks_of_a_parameter_are_the_programs_own_after_a_look():

@@ -8,8 +8,14 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
+from lasgd.averaging.optimizer.graphs import GraphProbe
 from lasgd.averaging.optimizer.reversals import ReversalProbe
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.averaging.update_rule.hyperparameters import (
+    MAX_LOCAL_MOMENTUM,
+    Hyperparameters,
+    first_momentum,
+)
 
 WATCHED_PARAMETERS = 8
 """This many parameters of each optimizer show which backward passes reach it."""
@@ -29,6 +35,9 @@ class ObjectiveMonitor:
     - They step together, but their gradients were completed by different backward passes.
     - Only some groups maximize.
     - The program reverses a gradient (reversals.py).
+
+    Other games show none of them. Those with momentum of their own bear the outer momentum. So only
+    an optimizer without it is left unchanged if its passes could hide a game (graphs.py).
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]):
@@ -38,6 +47,8 @@ class ObjectiveMonitor:
         parameters = (_select_watched(optimizer) for optimizer in optimizers)
         self._reversals = ReversalProbe(optimizers, [each for own in parameters for each in own])
         self._reversals.begin()
+        groups = (group for optimizer in optimizers for group in optimizer.param_groups)
+        self._graphs = GraphProbe(optimizers) if any(map(has_little_momentum, groups)) else None
         self._turn: set[Optimizer] = set()  # the optimizers that have stepped in the current turn
         # The latest turn of each optimizer that has ended, or else its current one.
         self._turns: dict[Optimizer, set[Optimizer]] = {}
@@ -48,6 +59,11 @@ class ObjectiveMonitor:
             self._watch(optimizer)
         self.has_several = self._has_both_directions()
         """Whether the optimizers are known to follow several objectives."""
+
+    @property
+    def doubt(self) -> str:
+        """Why the optimizers may follow several objectives although that is not known, or ""."""
+        return self._graphs.doubt if self._graphs and not self.has_several else ""
 
     def _watch(self, optimizer: Optimizer) -> None:
         @unserializable_hook
@@ -62,16 +78,21 @@ class ObjectiveMonitor:
         if len(self._optimizers) > 1:
             self._add_to_turn(optimizer)
         self._steps[optimizer] += 1
+        steps = max(self._steps.values())
+        if self._graphs:
+            self._graphs.record_steps(steps)
         self._reversals.end()
         is_reversed = self._reversals.has_found()
         # A reversal may grow from zero, so the probe looks before steps 1, 2, 4, 8 and so on.
-        if (max(self._steps.values()) + 1).bit_count() == 1 and not is_reversed:
+        if (steps + 1).bit_count() == 1 and not is_reversed:
             self._reversals.begin()
         self.has_several = is_reversed or self._take_turns() or self._has_both_directions()
 
     def close(self) -> None:
         """Removes the hooks. It is safe to call this more than once."""
         self._reversals.end()
+        if self._graphs:
+            self._graphs.close()
         for handle in self._handles:
             handle.remove()
 
@@ -94,6 +115,14 @@ class ObjectiveMonitor:
     def _has_both_directions(self) -> bool:
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         return len({bool(group.get("maximize")) for group in groups}) > 1
+
+
+def has_little_momentum(group: Hyperparameters) -> bool:
+    """Returns whether outer momentum would last longer than the momentum of a parameter group."""
+    # An Adam with so little gets no outer momentum in the first place.
+    if "betas" in group:
+        return False
+    return (group.get("beta1") or first_momentum(group)) <= MAX_LOCAL_MOMENTUM
 
 
 def _select_watched(optimizer: Optimizer) -> list[Tensor]:

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lasgd.averaging.optimizer.gradient_monitors import ClippingMonitor, GradientCounter
-from lasgd.averaging.optimizer.objectives import ObjectiveMonitor
+from lasgd.averaging.optimizer.objectives import ObjectiveMonitor, has_little_momentum
 from lasgd.averaging.optimizer.schedule_free import ScheduleFreeCorrection
 from lasgd.averaging.optimizer.step_hooks import (
     has_closure,
@@ -129,6 +129,14 @@ class HyperparameterOverride:
         """Whether several objectives rule out outer momentum, unless the user has chosen it."""
         return self.objectives.has_several and self._outer_momentum is None
 
+    def _family_of(self, optimizer: Optimizer, group: Hyperparameters) -> families.Family:
+        """Returns the family by which a group steps, which is UNCHANGED if that is safer."""
+        # The longer steps of a known game could make a single objective unstable.
+        may_be_game = self.objectives.doubt and self._outer_momentum is None
+        if may_be_game and has_little_momentum(group):
+            return families.UNCHANGED
+        return self._families[optimizer]
+
     def outer_momentum_of(self, parameter: Tensor) -> float:
         """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
         if self._is_game:  # which an optimizer that has not stepped since does not know yet
@@ -146,7 +154,10 @@ class HyperparameterOverride:
                 continue
             for index, group in enumerate(self._user_groups(optimizer)):
                 own = self._group_conditions((optimizer, index), conditions)
-                changes = describe_update(family, group, own)
+                own_family = self._family_of(optimizer, group)
+                changes = describe_update(own_family, group, own)
+                if own_family is not family:
+                    changes += f", because {self.objectives.doubt}, as in a game"
                 descriptions.append(f"{type(optimizer).__name__} with {changes}")
         description = "; ".join(dict.fromkeys(descriptions))
         if self._is_game:
@@ -252,7 +263,8 @@ class HyperparameterOverride:
             splits = has_exceptions and has_torch_step(optimizer)
             if written and not splits and not written.isdisjoint(map(id, group["params"])):
                 own = own._replace(outer_momentum=0.0)
-            overrides, self._momenta[key] = derive_update(self._families[optimizer], group, own)
+            family = self._family_of(optimizer, group)
+            overrides, self._momenta[key] = derive_update(family, group, own)
             if splits and overrides and group["params"]:
                 overrides = self._split_group(optimizer, group, own, written)
             if overrides and optimizer in self._unobserved:
@@ -302,11 +314,12 @@ class HyperparameterOverride:
             by_kind.setdefault(kind, []).append(parameter)
 
         parts = []
+        family = self._family_of(optimizer, group)
         for (is_local, is_written, probability), parameters in by_kind.items():
             own = conditions._replace(gradient_probability=probability)
             if is_written:
                 own = own._replace(outer_momentum=0.0)
-            values = {} if is_local else derive_update(self._families[optimizer], group, own).local
+            values = {} if is_local else derive_update(family, group, own).local
             parts.append({**values, "params": parameters})
         for part in parts[1:]:
             optimizer.param_groups.append({**group, **part, TEMPORARY: True})

@@ -1,0 +1,128 @@
+"""Finds out whether a program's backward passes could hide a game from objectives.py.
+
+The gradients of a game are not those of one loss. If nothing is reversed, each player must be kept
+from the gradient of the other's loss. That leaves one of these traces in the autograd graph:
+
+- The passes reach different parameters, as with `detach`, `inputs` or `requires_grad_`.
+- A gradient flows through a layer whose weight gets none.
+- A part of the graph is compiled, so that nothing can be said about it.
+
+Many programs with one objective leave them too, so they are a reason for caution, and no proof.
+"""
+
+import functools
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
+
+from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.system.torch_distributed import is_dtensor
+
+FIRST_STEPS = 16
+"""All of these steps are examined, which span a turn of each player. Later ones are examined if
+their number is a power of two."""
+LAYERS = {"AddmmBackward0": (1, 2), "MmBackward0": (0, 1), "ConvolutionBackward0": (0, 1)}
+"""The positions of the input and of the weight among the operands of a node."""
+
+
+class GraphProbe:
+    """Examines the graphs of some backward passes, until it has found a reason for caution."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]):
+        self.doubt = ""
+        """Why the program may be a game. Once set, it stays."""
+        parameters = list(optimizer_parameters(optimizers))
+        self._own = set(map(id, parameters))
+        # The graph of a sharded model has gathered parameters in place of the optimizer's.
+        is_view = any(getattr(each, "is_view", False) for each in optimizers)
+        self._is_sharded = is_view or any(map(is_dtensor, parameters))
+        self._reached: set[int] = set()
+        _observe_passes()
+        _looking.add(self)
+
+    def record_steps(self, steps: int) -> None:
+        """Decides from the number of `steps` so far whether to examine the next passes."""
+        is_due = steps < FIRST_STEPS or (steps + 1).bit_count() == 1
+        if is_due and not self.doubt:
+            _looking.add(self)
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """Stops examining passes."""
+        _looking.discard(self)
+
+    def add_pass(self, reached: set[int], doubt: str) -> None:
+        """Records the ids of the parameters that a pass has `reached`, and what it has shown."""
+        if not self._is_sharded:
+            reached = reached & self._own
+        if not reached:  # the pass of another model, or of a penalty for its input's gradient
+            return
+        if self._reached and reached != self._reached:
+            doubt = "the backward passes reach different parameters"
+        self._reached = reached
+        self.doubt = self.doubt or doubt
+
+
+_looking: weakref.WeakSet[GraphProbe] = weakref.WeakSet()
+
+
+@functools.cache
+def _observe_passes() -> None:
+    torch.autograd.backward = _examining(torch.autograd.backward, "tensors", 5)
+    torch.autograd.grad = _examining(torch.autograd.grad, "outputs", 1)
+
+
+def _examining(function: Callable, roots_name: str, inputs_position: int) -> Callable:
+    @functools.wraps(function)
+    def examine_and_call(*args: Any, **kwargs: Any) -> Any:
+        # Reentrant checkpointing runs a pass for a part of the model within the program's pass.
+        is_own = not torch.compiler.is_compiling() and torch._C._current_graph_task_id() == -1
+        if is_own and _looking:
+            roots = args[0] if args else kwargs.get(roots_name)
+            inputs = args[inputs_position] if len(args) > inputs_position else kwargs.get("inputs")
+            _examine(roots, inputs)
+        return function(*args, **kwargs)
+
+    return examine_and_call
+
+
+@torch._disable_dynamo
+def _examine(roots: Any, inputs: Any) -> None:
+    doubt = ""
+    leaves = []
+    for node in _walk([each.grad_fn for each in tree_leaves(roots) if isinstance(each, Tensor)]):
+        doubt = doubt or _find_doubt(node)
+        leaves.append(getattr(node, "variable", None))
+    reached = {id(each) for each in leaves if isinstance(each, nn.Parameter)}
+    if inputs is not None:
+        reached &= set(map(id, tree_leaves(inputs)))
+    for probe in list(_looking):
+        probe.add_pass(reached, doubt)
+
+
+def _walk(pending: list[Any]) -> Iterator[Any]:
+    """Yields each node that can be reached from the `pending` ones, once."""
+    seen = {None}
+    while pending:
+        node = pending.pop()
+        if node not in seen:
+            seen.add(node)
+            pending += [operand for operand, _ in node.next_functions]
+            yield node
+
+
+def _find_doubt(node: Any) -> str:
+    name = node.name()
+    if name == "CompiledFunctionBackward":
+        return "the backward pass is compiled"
+    if name in LAYERS:
+        has_input, has_weight = (node.next_functions[each][0] is not None for each in LAYERS[name])
+        if has_input and not has_weight:
+            return "gradients flow through a frozen layer"
+    return ""
