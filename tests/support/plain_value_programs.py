@@ -5,12 +5,14 @@
 
 import copy
 import io
+import itertools
 import math
 import os
 import sys
 import time
 from types import SimpleNamespace
 
+import safetensors.torch
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
@@ -111,6 +113,9 @@ def sums_of_shards():
     for square in squares():
         totals[0] += square
         totals[1].add_(square)
+    torch.save([first, squares()[0]], f"own {RANK}")
+    loaded, square = torch.load(f"own {RANK}")
+    sums["loaded"] = summed(torch.stack([loaded.pow(4).sum(), square]))
     sums["accumulated"] = summed(totals)
     sums["twice"] = summed(totals)
 
@@ -128,7 +133,7 @@ def sums_of_shards():
     file = io.BytesIO()
     torch.save(weights[0], file)
     file.seek(0)
-    exports = {"whole": digest(whole), "class": type(torch.load(file)).__name__}
+    exports = {"whole": digest(whole), "names lasgd's class": b"Marked" in file.read()}
     return {"sums": sums, "exports": exports, "formatted": len(f"{squares()[0]:.1e}")}
 
 
@@ -141,10 +146,18 @@ def other_collectives_of_shards():
     own_mesh = model[0].weight.device_mesh
 
     @torch.compile(backend="aot_eager", fullgraph=True)
+    def take_and_sum(tensor):
+        return tensor.to_local().pow(4).sum()
+
+    @torch.compile(backend="aot_eager", fullgraph=True)
     def sum_locally(tensor):
         return tensor._local_tensor.pow(4).sum()
 
+    def saved():
+        return safetensors.torch.save({"own": local})
+
     calls = {
+        "compiled to_local": lambda: dist.all_reduce(take_and_sum(model[0].weight.grad)),
         "numpy": lambda: dist.all_reduce(torch.tensor(abs(local.numpy()).sum() / 7)),
         "gather": lambda: dist.all_gather([local.clone() for _ in range(WORLD_SIZE)], local),
         "flat": lambda: dist.all_gather_single(
@@ -158,11 +171,13 @@ def other_collectives_of_shards():
         "norms": lambda: dist.all_gather_single(torch.empty(WORLD_SIZE), local.norm().view(1)),
         "compiled": lambda: dist.all_reduce(torch.compile(torch.sum, backend="aot_eager")(local)),
         "taken in compiled code": lambda: dist.all_reduce(sum_locally(model[0].weight.grad)),
+        "file": lambda: dist.all_reduce(safetensors.torch.load(saved())["own"].pow(4).sum()),
         "untraceable": lambda: dist.all_reduce(torch.tensor(local.abs().sum().item() / 7)),
         "loss": lambda: dist.all_reduce(loss.detach(), group=own_mesh.get_group()),
     }
     errors = dict.fromkeys(calls, "")
     for name, call in calls.items():
+        model(torch.zeros(1, 24))  # so that no call is stopped for what an earlier one has read
         try:
             call()
         except lasgd.ConfigurationError as error:
@@ -183,6 +198,21 @@ def logged_shards():
         means.append(summed(torch.stack([loss.detach(), torch.tensor(48.0)]))[1])
 
     return train(model, 30, backward) | {"counts": sorted(set(means))}
+
+
+def reads_shards_now_and_then():
+    """Reads its gradient in every EVERY-th step, and then sums its loss or what it has read."""
+    model = shard(mlp())
+    steps = itertools.count(1)
+
+    def backward():
+        loss = loss_of(model)
+        loss.backward()
+        if next(steps) % int(os.environ["EVERY"]) == 0:
+            fourth_powers = (model[0].weight.grad.to_local().numpy() ** 4).sum()
+            summed(torch.tensor(fourth_powers) if "SUMS_IT" in os.environ else loss.detach())
+
+    return train(model, 140, backward) | {"is_averaging": lasgd.stats()["lasgd/is_averaging"]}
 
 
 def optimizers_on_shards():

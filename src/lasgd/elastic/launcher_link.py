@@ -18,7 +18,7 @@ from lasgd.elastic.monitoring.component import RunComponent
 from lasgd.errors import LasgdError
 from lasgd.records.folder.model_file import save_model
 from lasgd.system.interrupts import exit_on_sigint, signal_handler
-from lasgd.system.launcher_protocol import announce_process, withdraw_process
+from lasgd.system.launcher_protocol import announce_process, exit_immediately
 from lasgd.system.signals import INTERRUPTED
 
 
@@ -69,8 +69,7 @@ class FallbackSaver:
             save_model(Path.cwd(), self._model.state_dict(), name)
         except LasgdError as error:
             logger.warning(f"rank {self._rank}: {reason}. {error}")
-            withdraw_process()
-            os._exit(1)  # an exit handler has no other way to change the exit code
+            exit_immediately(1)  # an exit handler has no other way to change the exit code
         logger.warning(f"rank {self._rank}: {reason}. The model is in {Path.cwd() / name}")
 
 

@@ -7,7 +7,9 @@ run is over.
 import atexit
 import contextlib
 import os
+import sys
 from pathlib import Path
+from typing import NoReturn
 
 from lasgd.system.signals import receive_signals
 
@@ -56,6 +58,15 @@ def announce_process() -> None:
     with contextlib.suppress(OSError):
         pid_file(Path(os.environ[STATE_FILE])).write_bytes(b"%d" % os.getpid())
     atexit.register(withdraw_process)
+
+
+def exit_immediately(code: int) -> NoReturn:
+    """Flushes the output, and ends the process without running its exit handlers."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
+    withdraw_process()
+    os._exit(code)
 
 
 def withdraw_process() -> None:

@@ -7,5 +7,6 @@ unlike_data     ranks whose data has different distributions
 unaveraged      buffers that differ, and parameters that change without an optimizer
 shard_copies    copies of a shard that should be equal
 own_shards      the program's collectives of its shards, which `marks` and `shard_numbers` follow
+untraced_sums   sums that may come from shards by a way that those two cannot follow
 private_shards  marks the shards that the program takes from `_local_tensor` or `ds_tensor`
 """

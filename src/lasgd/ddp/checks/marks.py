@@ -32,9 +32,12 @@ MEANS = {
 """The results of these do not grow with the size of a shard."""
 FIRST_ONLY = {"to", "type_as", "view_as", "expand_as", "reshape_as"}
 """These take only the type or the shape from their further arguments."""
-NUMBERS = {"item", "tolist", "numpy", "__float__", "__int__"}
+NUMBERS = {"item", "tolist", "numpy", "__array__", "__float__", "__int__"}
+MEMORY = {"data_ptr", "untyped_storage", "storage", "__dlpack__"}
+"""Other libraries read a tensor through these, as safetensors does."""
 SIZES = {"numel", "nelement", "shape", "size"}
 IN_PLACE = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ipow__"}
+SAVED_MARK = "lasgd_plain_value"
 
 
 class Owner(Protocol):
@@ -81,7 +84,10 @@ class Marked(Tensor):
         super().__setattr__(name, value)
 
     def __reduce_ex__(self, proto: Any) -> Any:
-        return unmarked(self).__reduce_ex__(proto)  # a checkpoint must load without lasgd
+        # A checkpoint must load without lasgd, so the mark becomes an attribute of a plain tensor.
+        plain = unmarked(self)
+        vars(plain)[SAVED_MARK] = self.plain_value
+        return plain.__reduce_ex__(proto)
 
     def __deepcopy__(self, memo: Any) -> Tensor:
         values = copy.deepcopy(unmarked(self.detach()), memo)
@@ -92,6 +98,11 @@ class Marked(Tensor):
 
     def __repr__(self, **options: Any) -> str:  # pyright: ignore[reportIncompatibleMethodOverride]
         return unmarked(self).__repr__(**options)
+
+
+def restore_saved_marks() -> None:
+    """Marks every tensor that is unpickled from now on, if it was marked when it was pickled."""
+    setattr(Tensor, SAVED_MARK, property(fset=mark))
 
 
 def marked_view(tensor: Any) -> Any:
@@ -142,7 +153,7 @@ def _call(function: Any, types: Any, args: Any, kwargs: Any) -> Any:
     with torch._C.DisableTorchFunctionSubclass():
         is_collective = module.startswith("torch.distributed")
         is_attribute = function in get_default_nowrap_functions() or name == "__set__"
-        gives_number = name in NUMBERS or name in SIZES
+        gives_number = name in NUMBERS or name in MEMORY or name in SIZES
         if not (is_collective or is_attribute or gives_number or name.startswith("new_")):
             return _call_and_mark(function, name, args, kwargs)
         result = function(*args, **kwargs)

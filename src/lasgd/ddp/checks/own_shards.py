@@ -8,6 +8,8 @@ over ranks on several machines would therefore count each element S / k times.
     anything else        raises ConfigurationError
 """
 
+import multiprocessing.util
+import sys
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -25,11 +27,15 @@ from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.lockstep import ranks_of
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
 from lasgd.ddp.checks.shard_numbers import ShardNumbers
+from lasgd.ddp.checks.untraced_sums import UntracedSums
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.interception.places import hash_stack
 from lasgd.ddp.interception.program_calls import Call
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.errors import ConfigurationError
+from lasgd.system.launcher_protocol import exit_immediately
+from lasgd.system.output import report
 
 REDUCTIONS = ("allreduce", "allreduce_coalesced", "reduce")
 PEER_WAIT_S = 2.0
@@ -38,6 +44,14 @@ PEER_WAIT_S = 2.0
 REMEDY = (
     "Each machine holds one replica, so its shards are not those of the plain program. Use the "
     "parameter's device_mesh or full_tensor(), or set LASGD_DDP=off"
+)
+UNTRACED_SUM = (
+    "the program has read numbers from its shards before a sum over all ranks, and only an exact "
+    "step can show whether that sum counts each machine"
+)
+UNJUDGED_SUM = (
+    "the program has read numbers from its shards, and then summed numbers over all ranks that "
+    "lasgd cannot trace. If those come from the shards, that sum has counted each machine"
 )
 SUM_OVER_ROW = (
     "the program sums values of its data, such as a loss, over a parameter's device_mesh, which "
@@ -58,13 +72,16 @@ class OwnShards:
         self._shards = shards
         self._numbers = ShardNumbers()
         self._sums = Counter[str]()  # the small sums so far, over the world and over the row
-        self._has_read_values = False  # of a shard, as Python numbers or as an array
+        self._untraced = UntracedSums()
         self.is_row_a_mesh = False
         """Whether the program can take the row for all ranks, as its parameters' `device_mesh`."""
-        self._compares = True
+        self._compares_rows = True
         self._arrays: list[weakref.ref[Any]] = []  # of NumPy, which hold shards
         Marked.owner = self
+        marks.restore_saved_marks()
         program_calls.add_handler(self._on_call)
+        # With the lowest priority, it follows the end of the run (registration.py).
+        multiprocessing.util.Finalize(None, self._fail_if_in_doubt, exitpriority=-sys.maxsize)
         replace(dist.distributed_c10d, "_object_to_tensor", self._marking_objects)
         # This lint of custom operators makes a compiled function fail for any tensor subclass.
         replace(functorch_config, "check_custom_op_aliasing", lambda _: False)
@@ -73,11 +90,12 @@ class OwnShards:
         """Stops handling collectives, because the program has a new default process group."""
         program_calls.remove_handler(self._on_call)
 
-    def begin_iteration(self) -> None:
-        """Forgets the numbers that the program has taken from its shards."""
-        self._numbers.clear()
-        self._arrays.clear()
-        self._has_read_values = False
+    def begin_forward(self) -> None:
+        """Forgets the numbers that the program has taken from its shards, unless it evaluates."""
+        self._untraced.begin_iteration()
+        if torch.is_grad_enabled():
+            self._numbers.clear()
+            self._arrays.clear()
 
     def share(self, value: Any, power: float = 1.0) -> Any:
         """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
@@ -97,25 +115,38 @@ class OwnShards:
         if function in marks.SIZES:
             if plain_value is None and not self._coordinator.is_in_step:  # optimizers keep asking
                 self._numbers.add(function, tensor.numel(), self.share(tensor.numel()))
+        elif function in marks.MEMORY:
+            # An optimizer's kernels take addresses, and a compiler asks for the storage.
+            if not self._coordinator.is_in_step and not torch.compiler.is_compiling():
+                self._untraced.add_reading(tensor.detach().sum().real.item())
         elif plain_value is not None:
-            for pair in zip(tensor.flatten().tolist(), plain_value.flatten().tolist(), strict=True):
-                self._numbers.add(function, *pair)
+            values = zip(tensor.flatten().tolist(), plain_value.flatten().tolist(), strict=True)
+            for number, plain_number in values:
+                self._numbers.add(function, number, plain_number)
+                if number != plain_number:
+                    self._untraced.add_reading(number)
         else:
-            self._has_read_values = True
-            if function == "numpy":
+            if isinstance(result, np.ndarray):
                 self._arrays.append(weakref.ref(result))
-            if function in ("tolist", "numpy") and tensor.is_floating_point():
-                self._add_usual_sums(marks.unmarked(tensor).detach())
+            self._add_elements(marks.unmarked(tensor).detach())
 
-    def _add_usual_sums(self, values: Tensor) -> None:
+    def add_compiled_reading(self) -> None:
+        """Notes that code which is being compiled takes local shards, with unknown values."""
+        if not self._coordinator.is_in_step:
+            is_equal = self._coordinator.has_equal_replicas
+            self._untraced.add_reading(0 if is_equal else 1 + self._cluster.rank)
+
+    def _add_elements(self, values: Tensor) -> None:
         """Keeps the sums that Python or NumPy is most likely to form of a shard's elements."""
         totals = torch.zeros(3, dtype=torch.float64, device="cpu")
         # A program may export a shard of gigabytes, which must not be copied whole.
         for part in values.flatten().split(tile_size(values)):
-            exact = part.cpu().double()
+            exact = part.cpu().real.double()
             totals += torch.stack([exact.sum(), exact.norm(1), exact.dot(exact)])
-        for name, total in zip(("sum", "magnitudes", "squares"), totals, strict=True):
-            self._numbers.add(name, total.item(), self.share(total).item())
+        self._untraced.add_reading(totals[0].item())
+        if values.is_floating_point() and values.dim():
+            for name, total in zip(("sum", "magnitudes", "squares"), totals, strict=True):
+                self._numbers.add(name, total.item(), self.share(total).item())
 
     def replace_number(self, number: float) -> float:
         """Returns the plain program's value of an operand, such as a shard's size."""
@@ -213,47 +244,56 @@ class OwnShards:
             is_changed = (replaced != values) & (plain_value == values)
             if is_changed.any():
                 marks.mark(tensor, replaced.where(is_changed, plain_value))
+                self._untraced.explain_readings()
 
     def _compare_numbers(self, call: Call, tensors: Sequence[Tensor]) -> None:
-        """Stops a sum of numbers from shards that `_mark_numbers` has not recognized.
-
-        While the replicas are equal, such a number is equal on all machines, and a loss is not.
-        """
-        if call.group is not dist.group.WORLD or not self._coordinator.calls.is_counted():
+        """Stops a sum of numbers from shards that `_mark_numbers` has not recognized."""
+        is_of_all = call.group.size() == dist.get_world_size()
+        if not (is_of_all and self._coordinator.calls.is_counted()):
             return
         self._sums["numbers"] += 1
         tensor = tensors[0]
-        is_suspect = self._numbers.has_fractions or self._has_read_values
-        if not (is_suspect and _may_hold_numbers(tensor)):
+        if not (_may_hold_numbers(tensor) and tensor.is_floating_point()):
+            return
+        place = hash_stack()
+        own = self._untraced.select(place, tensor, self._coordinator.has_equal_replicas)
+        if own is None:
             return
 
-        def compare(own: list[float], other: list[float]) -> None:
-            if any(value % 1 > 0 for value in set(own) & set(other)):
+        def compare(other: list[float] | None) -> None:
+            if self._untraced.judge(place, own, other):
                 self._refuse(
                     "a sum of Python numbers that lasgd cannot trace. Keep them in tensors"
                 )
+            self._coordinator.doubt = UNTRACED_SUM if self._untraced.has_doubt else ""
 
-        self._compare_with_column(call, "numbers", tensor, compare)
+        self._compare_with_column(call, "numbers", own, compare)
 
     def _compare_rows(self, call: Call, tensor: Tensor) -> None:
         """Stops a sum over the parameters' mesh of values that come from data, such as a loss."""
         if not self.is_row_a_mesh or self._coordinator.is_in_step or not _may_hold_numbers(tensor):
             return
         self._sums["rows"] += 1
-
-        def compare(own: list[float], other: list[float]) -> None:
-            if len(own) == len(other) and not np.allclose(own, other, equal_nan=True):
-                raise ConfigurationError(f"rank {self._cluster.rank}: {SUM_OVER_ROW}")
-
-        self._compare_with_column(call, "rows", tensor, compare)
-
-    def _compare_with_column(
-        self, call: Call, kind: str, tensor: Tensor, compare: Callable[[list, list], None]
-    ) -> None:
-        """Passes this rank's values and another machine's to `compare`, if replicas are equal."""
-        if not (self._compares and self._coordinator.has_equal_replicas):
+        compares = self._compares_rows and self._coordinator.has_equal_replicas
+        if not (compares or self._numbers):
             return
         own = tensor.flatten().double().tolist()
+        if self._numbers.replace(own) != own:
+            self._untraced.explain_readings()
+
+        def compare(other: list[float] | None) -> None:
+            if other is None:
+                self._compares_rows = False
+            elif len(own) == len(other) and not np.allclose(own, other, equal_nan=True):
+                raise ConfigurationError(f"rank {self._cluster.rank}: {SUM_OVER_ROW}")
+
+        if compares:
+            self._compare_with_column(call, "rows", own, compare)
+
+    def _compare_with_column(
+        self, call: Call, kind: str, own: list[float], compare: Callable[[list[float] | None], None]
+    ) -> None:
+        """Passes another machine's values to `compare` after the call, or None if it sends none."""
         peers = self._cluster.peers
         position = self._column.index(peers.rank)
         source = self._column[position - 1]
@@ -264,12 +304,19 @@ class OwnShards:
         def receive() -> None:
             name = peers.contacts[source].name
             message = peers.messenger.wait_receive(kind, key, PEER_WAIT_S, name)
-            self._compares = message is not None  # otherwise only this rank makes such sums
-            if message is not None:
+            if message is None:
+                compare(None)
+            else:
                 content = bytes(message)
-                compare(own, np.frombuffer(content, count=len(content) // 8).tolist())
+                compare(np.frombuffer(content, count=len(content) // 8).tolist())
 
         call.afterwards.append(receive)
+
+    def _fail_if_in_doubt(self) -> None:
+        """Keeps a program from ending with exit code 0 after a sum that may have been wrong."""
+        if self._untraced.has_unexplained_doubt:
+            report(f"rank {self._cluster.rank}: {UNJUDGED_SUM}. {REMEDY}")
+            exit_immediately(1)  # an exit handler has no other way to change the exit code
 
     def _refuse(self, what: str) -> NoReturn:
         raise ConfigurationError(

@@ -13,13 +13,25 @@ from lasgd.ddp.checks.marks import Marked, unmarked
 
 OWNERS = ("torch", "deepspeed", "lasgd", "")
 """The packages that get plain tensors. Code that a compiler has generated has none."""
+COMPILER = "dynamic_getattr"
+"""The function in which `torch.compile` reads an attribute on behalf of the code that it traces."""
 
 
 class MarkingAttribute:
     """A descriptor that stands in for a slot, or for an entry of the instances' `__dict__`."""
 
-    def __init__(self, kind: type, name: str, mark: Callable[[Any, Any], Any]):
-        """Adds itself to the class. The program then gets `mark(instance, value)`."""
+    def __init__(
+        self,
+        kind: type,
+        name: str,
+        mark: Callable[[Any, Any], Any],
+        on_compiled: Callable[[Any], None],
+    ):
+        """Adds itself to the class. The program then gets `mark(instance, value)`.
+
+        Compiled code gets the plain value, and `on_compiled(instance)` is called when it is traced.
+        """
+        self._on_compiled = on_compiled
         self._name = name
         self._mark = torch._disable_dynamo(mark)
         self._slot = vars(kind).get(name)
@@ -41,6 +53,8 @@ class MarkingAttribute:
             raise AttributeError(self._name)
         # PyTorch's C++ code has no frame of its own, so its reads seem to come from its caller.
         reader = sys._getframe(1)
+        if reader.f_code.co_name == COMPILER:
+            self._on_compiled(instance)
         if self._name not in reader.f_code.co_names and self._name not in reader.f_code.co_consts:
             return value
         package = reader.f_globals.get("__name__", "").partition(".")[0]

@@ -30,12 +30,6 @@ class ShardNumbers:
     def __bool__(self) -> bool:
         return bool(self._series)
 
-    @property
-    def has_fractions(self) -> bool:
-        """Whether any number is a float that the plain program would not have."""
-        series = [own for (_, kind), own in self._series.items() if kind is float]
-        return any(number != plain for own in series for number, plain in own)
-
     def add(self, function: str, number: float, plain_value: float) -> None:
         """Keeps a number."""
         series = self._series[function, type(number)]

@@ -89,6 +89,8 @@ class Coordinator:
         self.gradients: GradientComparison | None = None
         self.has_scaler = False
         """Whether the program has a GradScaler on any rank."""
+        self.doubt = ""
+        """Why steps must be exact for now, until a check has seen enough of them."""
         self._say = self.monitor.say
         self.calls = CallLog(next(node for node in cluster.nodes if cluster.rank in node))
         program_calls.add_handler(self._on_call)
@@ -272,7 +274,8 @@ class Coordinator:
         if self.gradients:
             status = status._replace(signs=self.gradients.pop())
         if self.background and reduction.grid:  # its adapter may find an obstacle at any time
-            status = status._replace(problem=status.problem or reduction.find_obstacle())
+            problem = status.problem or reduction.find_obstacle() or self.doubt
+            status = status._replace(problem=problem)
         if self._norms:
             status = status._replace(projections=self._norms.pop())
         return self.background.add_pass(status) if self.background else status
@@ -432,7 +435,7 @@ class Coordinator:
         trained = [each for each in self._reductions if optimizers.select(each.parameters, found)]
         if trained:
             obstacle = max(each.find_obstacle() for each in trained)
-            obstacle = obstacle or find_unsupported(trained, found)
+            obstacle = obstacle or self.doubt or find_unsupported(trained, found)
             stepped = set(optimizer_parameters(found))
             positions = bytes(each in stepped for one in trained for each in one.parameters)
             check = check._replace(obstacle=obstacle or check.obstacle, parameters=crc32(positions))

@@ -8,7 +8,6 @@ by its call stack: one from a place that keeps recurring is no pause. A validati
 import functools
 import math
 import os
-import sys
 import threading
 import weakref
 from collections import deque
@@ -21,6 +20,7 @@ from torch import nn
 from torch.nn.utils import prune
 
 from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.interception.places import hash_stack
 
 WINDOW_STEPS = 32
 """A place is frequent if it has twice looked in consecutive steps within this many. That also holds
@@ -140,7 +140,7 @@ class Looks:
         if not self._pauser.is_possible:
             return
         now = self._pauser.now
-        key = _hash_stack()
+        key = hash_stack()
         is_new = key not in self._places
         is_pause = self._places.setdefault(key, Place()).is_pause(now)
         if look is Look.PARAMETERS:
@@ -171,15 +171,6 @@ def end(looks: Looks | None) -> None:
     """Ends what `begin` has begun."""
     if looks is not None:
         looks.is_inside = False
-
-
-def _hash_stack() -> int:
-    lines = []
-    frame = sys._getframe(1)
-    while frame is not None:
-        lines.append((frame.f_code.co_filename, frame.f_lineno))
-        frame = frame.f_back
-    return hash(tuple(lines))
 
 
 @functools.cache

@@ -204,6 +204,7 @@ class _ShardedModule:
             self._has_run = True
             self._wait_first_machine()
             grid.check.add(self)
+        grid.begin_forward()
         if not torch.is_grad_enabled():
             return
         if devices.has_streams(grid.device):

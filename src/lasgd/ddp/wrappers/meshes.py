@@ -11,7 +11,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.utils._pytree import tree_leaves
 
 from lasgd.ddp.checks import marks
-from lasgd.ddp.checks.own_shards import REMEDY
+from lasgd.ddp.checks.own_shards import REMEDY, OwnShards
 from lasgd.ddp.checks.private_shards import MarkingAttribute
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.attributes import replace
@@ -32,7 +32,7 @@ def use_row(grid: Grid, mesh: DeviceMesh) -> None:
 @functools.cache
 def _install() -> None:
     replace(DTensor, "to_local", _marking)
-    MarkingAttribute(DTensor, "_local_tensor", _mark_local)
+    MarkingAttribute(DTensor, "_local_tensor", _mark_local, _report_compiled)
     replace(DTensor, "from_local", _on_row_mesh)
     program_calls.add_handler(_pass_on)
 
@@ -41,16 +41,32 @@ def _marking(original: Callable) -> Callable:
     @functools.wraps(original)
     def to_local(self: DTensor, *args: Any, **kwargs: Any) -> Tensor:
         local = original(self, *args, **kwargs)
-        return local if torch.compiler.is_compiling() else _mark_local(self, local)
+        if not torch.compiler.is_compiling():
+            return _mark_local(self, local)
+        _report_compiled(self)
+        return local
 
     return to_local
 
 
-def _mark_local(tensor: DTensor, local: Tensor) -> Tensor:
-    """Returns a marked view of the `local` part, unless the plain program has the same."""
+def _report_compiled(tensor: DTensor) -> None:
+    """Notes that the compiler takes the local part of a tensor, which cannot carry a mark then."""
+    if own_shards := _find_owner(tensor):
+        own_shards.add_compiled_reading()
+
+
+def _find_owner(tensor: DTensor) -> OwnShards | None:
+    """Returns what follows the local part of a tensor, unless the plain program has the same."""
     grid = current_grid()
     is_whole = all(each.is_replicate() for each in tensor.placements)
-    if not (grid and grid.own_shards) or is_whole or tensor.device_mesh != grid.mesh:
+    if not grid or is_whole or tensor.device_mesh != grid.mesh:
+        return None
+    return grid.own_shards
+
+
+def _mark_local(tensor: DTensor, local: Tensor) -> Tensor:
+    """Returns a marked view of the `local` part, unless the plain program has the same."""
+    if not _find_owner(tensor):
         return local
     view = marks.marked_view(local)
     if isinstance(view, marks.Marked) and tensor.placements[0].is_partial():

@@ -71,6 +71,11 @@ class Grid:
         if shards != self.row.size():
             self.own_shards = OwnShards(coordinator, self.row, self.column, shards)
 
+    def begin_forward(self) -> None:
+        """Notes a forward pass of a sharded model, with or without gradients."""
+        if self.own_shards:
+            self.own_shards.begin_forward()
+
     def wait_first_machine(self, shards: Iterable[Tensor], machine: int = 0) -> None:
         """Gives `shards` the values of the first machine, or another. Collective over the column.
 
@@ -209,8 +214,6 @@ class ShardReduction(Reduction):
     def begin_forward(self) -> None:
         """Notes a forward pass with gradients."""
         self.expects_pass = True
-        if self.grid.own_shards:
-            self.grid.own_shards.begin_iteration()
         # A comparison that begins within a backward pass would miss the output layer.
         self._comparison = self.coordinator.gradients
         if self.first_forward_s is None:

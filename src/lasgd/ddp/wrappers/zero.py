@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from lasgd.averaging.optimizer.step_hooks import CopySafeHook
 from lasgd.averaging.update_rule.families import find_family
 from lasgd.ddp.checks import marks
+from lasgd.ddp.checks.own_shards import OwnShards
 from lasgd.ddp.checks.private_shards import MarkingAttribute
 from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
@@ -250,12 +251,18 @@ def _marking(read: Callable) -> Callable:
 
 @functools.cache
 def _mark_partitions() -> None:
-    def mark(parameter: Any, partition: Any) -> Any:
+    def find_owner(parameter: Any) -> OwnShards | None:
         grid = current_grid()
-        is_own = grid and grid.own_shards and parameter.ds_process_group is grid.row
-        return marks.marked_view(partition) if is_own else partition
+        return grid.own_shards if grid and parameter.ds_process_group is grid.row else None
 
-    MarkingAttribute(torch.nn.Parameter, "ds_tensor", mark)
+    def mark(parameter: Any, partition: Any) -> Any:
+        return marks.marked_view(partition) if find_owner(parameter) else partition
+
+    def report_compiled(parameter: Any) -> None:
+        if own_shards := find_owner(parameter):
+            own_shards.add_compiled_reading()
+
+    MarkingAttribute(torch.nn.Parameter, "ds_tensor", mark, report_compiled)
 
 
 def _describe_groups(grid: Grid) -> SimpleNamespace:
@@ -347,6 +354,7 @@ class _ZeroHooks:
 
     @torch._disable_dynamo
     def _before_forward(self, *_: Any) -> None:
+        self._reduction.grid.begin_forward()
         if torch.is_grad_enabled():
             self._reduction.begin_forward()
 

@@ -18,11 +18,10 @@ import time
 import traceback
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NoReturn
 
 from lasgd.errors import escape_controls
 from lasgd.system.files import atomic_write
-from lasgd.system.launcher_protocol import withdraw_process
+from lasgd.system.launcher_protocol import exit_immediately
 from lasgd.system.process_trees import die_with_parent
 from lasgd.system.programs import program_frames, run_module, run_script
 from lasgd.system.signals import accept_signals_as_child
@@ -89,6 +88,7 @@ def main(argv: list[str]) -> None:
     faulthandler.enable()
     try:
         _run_program(argv)
+    # Threads and process groups of a failed rank may never finish, so do not wait for them.
     except SystemExit as exit_request:
         if exit_request.code in (None, 0):
             raise
@@ -99,16 +99,6 @@ def main(argv: list[str]) -> None:
     except BaseException as error:
         record_error(error.with_traceback(program_frames(error)))
         exit_immediately(1)
-
-
-def exit_immediately(code: int) -> NoReturn:
-    """Flushes the output, and ends the process without running its exit handlers."""
-    # Threads and process groups of a failed rank may never finish, so do not wait for them.
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):
-            stream.flush()
-    withdraw_process()
-    os._exit(code)
 
 
 def _run_program(argv: list[str]) -> None:
