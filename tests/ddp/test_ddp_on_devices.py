@@ -123,6 +123,12 @@ def test_a_fallback_frees_the_averages_at_once():
     assert run("falls_back")[0].result["freed_per_parameter"] >= 9
 
 
+@needs_simulated_device
+def test_a_program_that_reads_the_simulation_gets_it_on_a_machine_with_gpus_too(monkeypatch):
+    monkeypatch.setattr("device_programs.has_gpus", lambda count: True)
+    assert run("falls_back")[0].result["freed_per_parameter"] > 0
+
+
 FREED_BY_PROGRAM = re.compile(r"Hazard\(kind='use after free', .*later='weakref[^<]*< device_prog")
 needs_deepspeed = pytest.mark.skipif(not find_spec("deepspeed"), reason="needs DeepSpeed")
 

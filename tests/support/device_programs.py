@@ -1,7 +1,7 @@
 """DDP programs for GPUs and NCCL: `device_programs.py NAME OPTIONS` runs the function NAME.
 
-OPTIONS are its arguments as JSON. Each rank prints a line of JSON. `run` starts the ranks, on real
-GPUs if there is one for each rank, and otherwise on the simulated device.
+OPTIONS are its arguments as JSON. Each rank prints a line of JSON. `run` starts the ranks on the
+simulated device, except that the programs FOR_REAL_GPUS take real GPUs if each rank can have one.
 """
 
 import contextlib
@@ -34,6 +34,8 @@ from simulated_device import collectives, memory
 
 TIMEOUT_S = 280
 PROGRAM_TIMEOUT = timedelta(hours=3)
+FOR_REAL_GPUS = ("trains", "captures")
+"""The other programs set or read the simulation."""
 
 
 class Rank(NamedTuple):
@@ -58,7 +60,7 @@ def run(
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as cleanup:
         common = os.environ | {"WORLD_SIZE": str(len(machines)), "INIT": f"file://{folder}/store"}
         common |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", **(variables or {})}
-        if not has_gpus(len(machines)):
+        if name not in FOR_REAL_GPUS or not has_gpus(len(machines)):
             common |= simulated_device.environment("cuda")
         processes = []
         for rank, machine in enumerate(machines):
