@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from lasgd.averaging.interface.status import RankRequestFlags
 from lasgd.elastic.checkpoint.file_format import Checkpoint, read_checkpoint, read_newest
 from lasgd.elastic.checkpoint.saving import CheckpointSaver
 from lasgd.elastic.checkpoint.script_state import ScriptState
@@ -157,6 +158,8 @@ class CheckpointedRunFiles(RecordedRunFiles):
             self._wait_restored_after_joining(runtime)
         elif self._newest is not None:
             contents = self._newest.contents
+            if contents.has_unlike_data and runtime.plan.chooses_weighting:
+                runtime.counters.request(RankRequestFlags.BY_SHARD)
             runtime.wait_resumed(
                 contents.round, contents.samples, contents.elapsed_s, contents.position
             )

@@ -22,7 +22,9 @@ def loss_of(model, generator, count, parity=None):
     return cross_entropy(model(x), clusters % 6)
 
 
-def train(is_unlike, slowdown, lr=0.01, wire="auto", weighting=None, faults=()):
+def train(
+    is_unlike, slowdown, lr=0.01, wire="auto", weighting=None, faults=(), run=None, samples=600
+):
     """Returns whether each rank has ended weighted by shard, and the held-out loss."""
 
     def script(machine: Machine):
@@ -31,7 +33,8 @@ def train(is_unlike, slowdown, lr=0.01, wire="auto", weighting=None, faults=()):
         optimizer = torch.optim.AdamW(model.parameters(), lr)
         generator = torch.Generator().manual_seed(machine.index)
         options = {"config": lasgd.AveragingConfig(wire=wire), "weighting": weighting}
-        with lasgd.attach(model, optimizer, samples=600, batch_size=1, **options) as averaging:
+        options |= {"samples": samples, "run": run and run / str(machine.index)}
+        with lasgd.attach(model, optimizer, batch_size=1, **options) as averaging:
             while not averaging.finished:
                 machine.compute()
                 optimizer.zero_grad()
@@ -60,3 +63,12 @@ def test_the_classes_of_a_slow_rank_are_learned_by_default(wire):
 
 def test_a_rank_that_joins_later_is_weighted_by_shard_too():
     assert train(True, 1, faults=[Fault("join", (2,), 20.0)])[0] == [True] * 3
+
+
+@pytest.mark.parametrize(("weighting", "is_by_shard"), [(None, True), ("samples", False)])
+def test_a_resumed_run_is_still_weighted_by_shard_unless_the_user_has_chosen(
+    tmp_path, weighting, is_by_shard
+):
+    train(True, 1, run=tmp_path)
+    # The data is now alike, so only the checkpoint can tell.
+    assert train(False, 1, weighting=weighting, run=tmp_path, samples=660)[0] == [is_by_shard] * 2

@@ -122,6 +122,7 @@ class Contents(msgspec.Struct):
     shapes: list[list[int]]  # the shapes of the model's parameters
     states: dict[str, Any]  # the result of `encode_state` for each object, by name
     has_joined: bool = False  # whether the rank that saved it had joined a run in progress
+    has_unlike_data: bool = False  # whether the run had changed to weighting by shard by itself
 
 
 class Checkpoint(NamedTuple):

@@ -12,6 +12,7 @@ from pathlib import Path
 from torch import Tensor
 
 from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.averaging.interface.status import RankRequestFlags
 from lasgd.elastic.checkpoint.file_format import Contents, write_checkpoint
 from lasgd.elastic.checkpoint.script_state import ScriptState
 from lasgd.elastic.loop.training_run import TrainingRun
@@ -141,6 +142,7 @@ class CheckpointSaver(RunComponent):
             budget=state.budget,
             hyperparameters=state.hyperparameters,
             has_joined=runtime.has_joined or state.is_from_late_joiner,
+            has_unlike_data=runtime.counters.has_requested(RankRequestFlags.BY_SHARD),
             shapes=state.shapes,
             states=states,
         )

@@ -66,7 +66,7 @@ class ElasticRounds(Rounds):
         if may_weight_by_shard and plan.role.is_alone:
             weighting = run_state.shard_weighting
             self.drift_correction = DriftCorrection(plan.optimizers, replica, weighting)
-        if may_weight_by_shard and plan.weighting is None:
+        if plan.chooses_weighting:
             self._unlike_data = UnlikeDataWatch(replica, run_state, plan.warn)
 
     def wait_between_rounds(self) -> None:

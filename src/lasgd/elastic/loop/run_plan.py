@@ -60,3 +60,8 @@ class RunPlan(AttachArguments):
     def weights_ranks(self) -> bool:
         """Whether the run weights its ranks, by their speeds or by their shards."""
         return self.can_weight and self.group.planned_world_size > 1
+
+    @property
+    def chooses_weighting(self) -> bool:
+        """Whether the run may change from weighting by speed to weighting by shard."""
+        return self.weights_ranks and self.weighting is None
