@@ -1,7 +1,10 @@
 """Optimizers get outer momentum only while they follow one objective."""
 
+import warnings
+
 import pytest
 import torch
+from torch.autograd import grad
 from torch.utils.checkpoint import checkpoint
 
 import lasgd
@@ -246,8 +249,19 @@ def discarding_a_gradient(fake, generator, critic, step):
 
 def naming_the_inputs(fake, generator, critic, step):
     score = critic(fake).sum()
-    score.backward(inputs=list(generator.parameters()), retain_graph=True)
+    score.backward(inputs=generator.parameters(), retain_graph=True)
     (-score).backward(inputs=list(critic.parameters()))
+
+
+def with_an_imported_function(fake, generator, critic, step):
+    score = critic(fake).sum()
+    (generator.weight.grad,) = grad(score, generator.weight, retain_graph=True)
+    (critic.weight.grad,) = grad(-score, critic.weight)
+
+
+def with_functional_gradients(fake, generator, critic, step):
+    for sign, module in ((1, generator), (-1, critic)):
+        module.weight.grad = sign * torch.func.grad(torch.sum)(module.weight.detach())
 
 
 def freezing_within_one_pass(fake, generator, critic, step):
@@ -262,9 +276,10 @@ def taking_turns(fake, generator, critic, step):
 
 def reversing_in_compiled_code(fake, generator, critic, step):
     def play(noise):
-        return critic(ScaledGradient.apply(generator(noise), -1)).sum()
+        critic(ScaledGradient.apply(generator(noise), -1)).sum().backward()
 
-    torch.compile(play, backend="aot_eager")(torch.ones(2, 4)).backward()
+    with warnings.catch_warnings(action="ignore"):  # the compiler reads `.grad` of the loss
+        torch.compile(play, backend="aot_eager")(torch.ones(2, 4))
 
 
 @pytest.mark.parametrize(
@@ -272,6 +287,8 @@ def reversing_in_compiled_code(fake, generator, critic, step):
     [
         discarding_a_gradient,
         naming_the_inputs,
+        with_an_imported_function,
+        with_functional_gradients,
         freezing_within_one_pass,
         taking_turns,
         pytest.param(reversing_in_compiled_code, marks=[pytest.mark.slow, pytest.mark.smoke]),

@@ -5,20 +5,19 @@ from the gradient of the other's loss. That leaves one of these traces in the au
 
 - The passes reach different parameters, as with `detach`, `inputs` or `requires_grad_`.
 - A gradient flows through a layer whose weight gets none.
-- A part of the graph is compiled, so that nothing can be said about it.
+- The graph is compiled, or has stand-ins for the parameters, so that it says nothing.
 
 Many programs with one objective leave them too, so they are a reason for caution, and no proof.
 """
 
 import functools
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
 
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.system.torch_distributed import is_dtensor
@@ -26,6 +25,8 @@ from lasgd.system.torch_distributed import is_dtensor
 FIRST_STEPS = 16
 """All of these steps are examined, which span a turn of each player. Later ones are examined if
 their number is a power of two."""
+INPUTS_POSITION = 3
+"""Among the arguments that follow the roots of a pass."""
 LAYERS = {"AddmmBackward0": (1, 2), "MmBackward0": (0, 1), "ConvolutionBackward0": (0, 1)}
 """The positions of the input and of the weight among the operands of a node."""
 
@@ -42,11 +43,15 @@ class GraphProbe:
         is_view = any(getattr(each, "is_view", False) for each in optimizers)
         self._is_sharded = is_view or any(map(is_dtensor, parameters))
         self._reached: set[int] = set()
+        self._has_reached: bool | None = None  # in any pass since the latest step, if there was one
         _observe_passes()
         _looking.add(self)
 
     def record_steps(self, steps: int) -> None:
         """Decides from the number of `steps` so far whether to examine the next passes."""
+        if self._has_reached is False:
+            self.doubt = self.doubt or "the gradients do not come from the parameters' own graph"
+        self._has_reached = None
         is_due = steps < FIRST_STEPS or (steps + 1).bit_count() == 1
         if is_due and not self.doubt:
             _looking.add(self)
@@ -61,6 +66,7 @@ class GraphProbe:
         """Records the ids of the parameters that a pass has `reached`, and what it has shown."""
         if not self._is_sharded:
             reached = reached & self._own
+        self._has_reached = self._has_reached or bool(reached)
         if not reached:  # the pass of another model, or of a penalty for its input's gradient
             return
         if self._reached and reached != self._reached:
@@ -74,34 +80,36 @@ _looking: weakref.WeakSet[GraphProbe] = weakref.WeakSet()
 
 @functools.cache
 def _observe_passes() -> None:
-    torch.autograd.backward = _examining(torch.autograd.backward, "tensors", 5)
-    torch.autograd.grad = _examining(torch.autograd.grad, "outputs", 1)
+    """Wraps the function in which `backward` and `grad` end, however they were imported."""
+    from torch._dynamo.eval_frame import skip_code
 
+    run_backward = torch.autograd._engine_run_backward
 
-def _examining(function: Callable, roots_name: str, inputs_position: int) -> Callable:
-    @functools.wraps(function)
-    def examine_and_call(*args: Any, **kwargs: Any) -> Any:
+    @functools.wraps(run_backward)
+    def examine_and_run(roots: Any, *args: Any, **kwargs: Any) -> Any:
         # Reentrant checkpointing runs a pass for a part of the model within the program's pass.
         is_own = not torch.compiler.is_compiling() and torch._C._current_graph_task_id() == -1
         if is_own and _looking:
-            roots = args[0] if args else kwargs.get(roots_name)
-            inputs = args[inputs_position] if len(args) > inputs_position else kwargs.get("inputs")
-            _examine(roots, inputs)
-        return function(*args, **kwargs)
+            _examine(roots, inputs=args[INPUTS_POSITION])
+        return run_backward(roots, *args, **kwargs)
 
-    return examine_and_call
+    skip_code(examine_and_run.__code__)  # or a compiled step would trace it instead of running it
+    torch.autograd._engine_run_backward = examine_and_run
 
 
 @torch._disable_dynamo
-def _examine(roots: Any, inputs: Any) -> None:
+def _examine(roots: Sequence[Any], inputs: Sequence[Any]) -> None:
+    nodes = [each.grad_fn for each in roots if getattr(each, "grad_fn", None)]
+    if not nodes:
+        return
     doubt = ""
     leaves = []
-    for node in _walk([each.grad_fn for each in tree_leaves(roots) if isinstance(each, Tensor)]):
+    for node in _walk(nodes):
         doubt = doubt or _find_doubt(node)
         leaves.append(getattr(node, "variable", None))
     reached = {id(each) for each in leaves if isinstance(each, nn.Parameter)}
-    if inputs is not None:
-        reached &= set(map(id, tree_leaves(inputs)))
+    if inputs:
+        reached &= set(map(id, inputs))
     for probe in list(_looking):
         probe.add_pass(reached, doubt)
 
@@ -124,5 +132,5 @@ def _find_doubt(node: Any) -> str:
     if name in LAYERS:
         has_input, has_weight = (node.next_functions[each][0] is not None for each in LAYERS[name])
         if has_input and not has_weight:
-            return "gradients flow through a frozen layer"
+            return "gradients flow through a frozen layer or a constant matrix"
     return ""
