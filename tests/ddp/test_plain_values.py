@@ -61,17 +61,14 @@ def test_a_logged_statistic_of_shards_changes_no_other_sum(run, variables):
         assert rank.result["counts"] == [96] and rank.result["averaged"]
 
 
-@pytest.mark.parametrize(
-    ("every", "message"),
-    [pytest.param("30", "cannot trace. Keep them", marks=smoke), ("130", "has counted each")],
-)
-def test_an_untraceable_sum_of_shards_in_an_averaged_step_never_passes(run, every, message):
-    for rank in run("reads_shards_now_and_then", EVERY=every, SUMS_IT="1"):
-        assert rank.code == 1 and message in rank.output and "LASGD_DDP=off" in rank.output
+@smoke
+def test_an_untraceable_sum_of_shards_that_recurs_in_averaged_steps_is_stopped(run):
+    for rank in run("reads_shards_now_and_then", SUMS_IT="1"):
+        assert rank.code == 1 and "a sum of Python numbers that lasgd cannot trace" in rank.output
 
 
 def test_averaging_resumes_once_an_exact_step_has_cleared_a_sum(run):
-    first, second = run("reads_shards_now_and_then", EVERY="30")
+    first, second = run("reads_shards_now_and_then")
     assert first.output.count("only an exact step can show") == 1
     assert first.result["is_averaging"] and second.result["is_averaging"]
 

@@ -201,14 +201,14 @@ def logged_shards():
 
 
 def reads_shards_now_and_then():
-    """Reads its gradient in every EVERY-th step, and then sums its loss or what it has read."""
+    """Reads its gradient in every 25th step, and then sums its loss or what it has read."""
     model = shard(mlp())
     steps = itertools.count(1)
 
     def backward():
         loss = loss_of(model)
         loss.backward()
-        if next(steps) % int(os.environ["EVERY"]) == 0:
+        if next(steps) % 25 == 0:
             fourth_powers = (model[0].weight.grad.to_local().numpy() ** 4).sum()
             summed(torch.tensor(fourth_powers) if "SUMS_IT" in os.environ else loss.detach())
 

@@ -8,8 +8,6 @@ over ranks on several machines would therefore count each element S / k times.
     anything else        raises ConfigurationError
 """
 
-import multiprocessing.util
-import sys
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -21,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._functorch import config as functorch_config
 from torch.utils._pytree import tree_leaves
+from torch.utils.weak import WeakIdKeyDictionary
 
 from lasgd.averaging.compression.codecs import tile_size
 from lasgd.ddp.checks import marks
@@ -34,8 +33,6 @@ from lasgd.ddp.interception.places import hash_stack
 from lasgd.ddp.interception.program_calls import Call
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.errors import ConfigurationError
-from lasgd.system.launcher_protocol import exit_immediately
-from lasgd.system.output import report
 
 REDUCTIONS = ("allreduce", "allreduce_coalesced", "reduce")
 PEER_WAIT_S = 2.0
@@ -48,10 +45,6 @@ REMEDY = (
 UNTRACED_SUM = (
     "the program has read numbers from its shards before a sum over all ranks, and only an exact "
     "step can show whether that sum counts each machine"
-)
-UNJUDGED_SUM = (
-    "the program has read numbers from its shards, and then summed numbers over all ranks that "
-    "lasgd cannot trace. If those come from the shards, that sum has counted each machine"
 )
 SUM_OVER_ROW = (
     "the program sums values of its data, such as a loss, over a parameter's device_mesh, which "
@@ -73,6 +66,8 @@ class OwnShards:
         self._numbers = ShardNumbers()
         self._sums = Counter[str]()  # the small sums so far, over the world and over the row
         self._untraced = UntracedSums()
+        self._has_compiled_reading = False
+        self._summed = WeakIdKeyDictionary()  # the version of each tensor at its latest sum
         self.is_row_a_mesh = False
         """Whether the program can take the row for all ranks, as its parameters' `device_mesh`."""
         self._compares_rows = True
@@ -80,8 +75,6 @@ class OwnShards:
         Marked.owner = self
         marks.restore_saved_marks()
         program_calls.add_handler(self._on_call)
-        # With the lowest priority, it follows the end of the run (registration.py).
-        multiprocessing.util.Finalize(None, self._fail_if_in_doubt, exitpriority=-sys.maxsize)
         replace(dist.distributed_c10d, "_object_to_tensor", self._marking_objects)
         # This lint of custom operators makes a compiled function fail for any tensor subclass.
         replace(functorch_config, "check_custom_op_aliasing", lambda _: False)
@@ -92,10 +85,12 @@ class OwnShards:
 
     def begin_forward(self) -> None:
         """Forgets the numbers that the program has taken from its shards, unless it evaluates."""
-        self._untraced.begin_iteration()
+        self._untraced.begin_forward()
         if torch.is_grad_enabled():
             self._numbers.clear()
             self._arrays.clear()
+            if self._has_compiled_reading:  # which may run in any step, unnoticed
+                self._add_unknown_reading()
 
     def share(self, value: Any, power: float = 1.0) -> Any:
         """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
@@ -133,8 +128,11 @@ class OwnShards:
     def add_compiled_reading(self) -> None:
         """Notes that code which is being compiled takes local shards, with unknown values."""
         if not self._coordinator.is_in_step:
-            is_equal = self._coordinator.has_equal_replicas
-            self._untraced.add_reading(0 if is_equal else 1 + self._cluster.rank)
+            self._has_compiled_reading = True
+            self._add_unknown_reading()
+
+    def _add_unknown_reading(self) -> None:
+        self._untraced.add_reading(1 + self._cluster.rank)  # so that the machines' readings differ
 
     def _add_elements(self, values: Tensor) -> None:
         """Keeps the sums that Python or NumPy is most likely to form of a shard's elements."""
@@ -175,7 +173,6 @@ class OwnShards:
             inputs = tree_leaves(call.arguments[1]) if is_gathered else tensors
             if is_sum or is_gathered:
                 self._mark_numbers(inputs)
-            if is_sum:
                 self._compare_numbers(call, inputs)
             for tensor in inputs:
                 if isinstance(tensor, Marked):
@@ -244,7 +241,6 @@ class OwnShards:
             is_changed = (replaced != values) & (plain_value == values)
             if is_changed.any():
                 marks.mark(tensor, replaced.where(is_changed, plain_value))
-                self._untraced.explain_readings()
 
     def _compare_numbers(self, call: Call, tensors: Sequence[Tensor]) -> None:
         """Stops a sum of numbers from shards that `_mark_numbers` has not recognized."""
@@ -253,11 +249,16 @@ class OwnShards:
             return
         self._sums["numbers"] += 1
         tensor = tensors[0]
-        if not (_may_hold_numbers(tensor) and tensor.is_floating_point()):
+        # The result of an earlier sum is equal on all machines, wherever it has come from.
+        version = None if tensor.is_inference() else tensor._version
+        is_result = version is not None and self._summed.get(tensor) == version
+        self._summed[tensor] = version
+        if is_result or not (_may_hold_numbers(tensor) and tensor.is_floating_point()):
             return
-        place = hash_stack()
+        place = self._untraced.find_place(hash_stack(), tensor)
         own = self._untraced.select(place, tensor, self._coordinator.has_equal_replicas)
         if own is None:
+            self._publish_doubt()
             return
 
         def compare(other: list[float] | None) -> None:
@@ -265,21 +266,21 @@ class OwnShards:
                 self._refuse(
                     "a sum of Python numbers that lasgd cannot trace. Keep them in tensors"
                 )
-            self._coordinator.doubt = UNTRACED_SUM if self._untraced.has_doubt else ""
+            self._publish_doubt()
 
         self._compare_with_column(call, "numbers", own, compare)
+
+    def _publish_doubt(self) -> None:
+        self._coordinator.doubt = UNTRACED_SUM if self._untraced.has_doubt else ""
 
     def _compare_rows(self, call: Call, tensor: Tensor) -> None:
         """Stops a sum over the parameters' mesh of values that come from data, such as a loss."""
         if not self.is_row_a_mesh or self._coordinator.is_in_step or not _may_hold_numbers(tensor):
             return
         self._sums["rows"] += 1
-        compares = self._compares_rows and self._coordinator.has_equal_replicas
-        if not (compares or self._numbers):
+        if not (self._compares_rows and self._coordinator.has_equal_replicas):
             return
         own = tensor.flatten().double().tolist()
-        if self._numbers.replace(own) != own:
-            self._untraced.explain_readings()
 
         def compare(other: list[float] | None) -> None:
             if other is None:
@@ -287,8 +288,7 @@ class OwnShards:
             elif len(own) == len(other) and not np.allclose(own, other, equal_nan=True):
                 raise ConfigurationError(f"rank {self._cluster.rank}: {SUM_OVER_ROW}")
 
-        if compares:
-            self._compare_with_column(call, "rows", own, compare)
+        self._compare_with_column(call, "rows", own, compare)
 
     def _compare_with_column(
         self, call: Call, kind: str, own: list[float], compare: Callable[[list[float] | None], None]
@@ -311,12 +311,6 @@ class OwnShards:
                 compare(np.frombuffer(content, count=len(content) // 8).tolist())
 
         call.afterwards.append(receive)
-
-    def _fail_if_in_doubt(self) -> None:
-        """Keeps a program from ending with exit code 0 after a sum that may have been wrong."""
-        if self._untraced.has_unexplained_doubt:
-            report(f"rank {self._cluster.rank}: {UNJUDGED_SUM}. {REMEDY}")
-            exit_immediately(1)  # an exit handler has no other way to change the exit code
 
     def _refuse(self, what: str) -> NoReturn:
         raise ConfigurationError(

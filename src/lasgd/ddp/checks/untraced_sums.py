@@ -1,18 +1,21 @@
 """Judges sums over all ranks that may hold what a program has computed from its shards elsewhere.
 
-Python numbers, arrays and raw memory carry no mark. But if all machines have read the same values
-from their shards, whatever comes from those is equal on all machines, and a loss is not. So each
-place of the program that sums fractions is judged by what has been read since its last sum:
+Python numbers, arrays and raw memory carry no mark. But what comes from them is equal on two
+machines exactly if they have read equal values from their shards. So a fraction that a place of
+the program sums is judged by what has been read since the latest forward pass:
 
-    nothing, or only on this machine    the place is cleared
-    the same on all machines            it is cleared, unless a fraction is equal on them too
-    other values on each machine        it is in doubt, and steps are exact until it is judged again
+    the readings    the fraction    verdict
+    none            any             cleared
+    equal           differs         cleared, as a loss is
+    differ          is equal        cleared, as a learning rate is
+    equal           is equal        it comes from the shards
+    differ          differs         unknown. If that recurs, steps are exact until the next verdict
 
 This module has no I/O.
 """
 
 import math
-from dataclasses import dataclass
+from collections import Counter
 
 import torch
 from torch import Tensor
@@ -20,90 +23,71 @@ from torch import Tensor
 MODULUS = 2**50
 """A checksum travels as a float64, which holds such integers exactly."""
 
-
-@dataclass
-class _Place:
-    checksum: int  # of all that had been read at the latest sum
-    cleared: Tensor  # whether each element is known to hold a fraction of the program's data
-    was_exact: bool  # at the latest sum
+Place = tuple[int, int, int]
+"""A call stack, its sums since the latest forward pass, and the number of elements."""
 
 
 class UntracedSums:
     """Remembers what has left the shards of one rank, and the places that have summed since."""
 
     def __init__(self) -> None:
-        self._checksum = 0
-        self._before_iteration = 0  # the checksum when the iteration began
-        self._places: dict[int, _Place] = {}
-        # Each place in doubt, with the iteration whose readings it may have summed.
-        self._doubts: dict[int, int] = {}
-        self._iteration = 0
-        self._explained: set[int] = set()  # iterations in which a sum has been recognized
+        self._checksum = 0  # of the readings
+        self._calls = Counter[int]()  # by call stack
+        self._cleared: dict[Place, Tensor] = {}  # whether each element is
+        self._unknown = Counter[Place]()  # the sums in a row without a verdict
 
     @property
     def has_doubt(self) -> bool:
-        """Whether some place has to be judged again in exact steps."""
-        return bool(self._doubts)
+        """Whether some place keeps summing, and has to be judged in an exact step."""
+        return any(count > 1 for count in self._unknown.values())
 
-    @property
-    def has_unexplained_doubt(self) -> bool:
-        """Whether a place is in doubt, and no other sum shows why the shards were read."""
-        return not self._explained.issuperset(self._doubts.values())
-
-    def begin_iteration(self) -> None:
-        """Notes a forward pass, which explains a new sum better than earlier readings do."""
-        self._before_iteration = self._checksum
-        self._iteration += 1
-        self._explained.intersection_update(self._doubts.values())
+    def begin_forward(self) -> None:
+        """Forgets the readings. What a program sums after a forward pass mostly comes from that."""
+        self._checksum = 0
+        self._calls.clear()
 
     def add_reading(self, value: float) -> None:
         """Notes a number that has left the shards, or the sum of several."""
         self._checksum += hash(value) % MODULUS or 1
 
-    def explain_readings(self) -> None:
-        """Notes that a sum of this iteration's readings has been recognized, and is right."""
-        self._explained.add(self._iteration)
+    def find_place(self, stack: int, tensor: Tensor) -> Place:
+        """Counts a sum, and returns its place. One line may sum several metrics in turn."""
+        self._calls[stack] += 1
+        return stack, self._calls[stack], tensor.numel()
 
-    def select(self, key: int, tensor: Tensor, is_exact: bool) -> list[float] | None:
-        """Returns what to compare with another machine for the sum at the place `key`, if anything.
+    def select(self, place: Place, tensor: Tensor, is_exact: bool) -> list[float] | None:
+        """Returns what to compare with another machine for the sum of a `tensor`, if anything.
 
         That is the checksum of the readings, followed by the values, with NaN for those that say
         nothing. It synchronizes a GPU only if something has been read.
         """
         values = tensor.detach().flatten()
         is_fraction = values % 1 > 0
-        place = self._places.get(key)
-        is_new = place is None or place.cleared.shape != values.shape
-        if place is None or is_new:
-            place = _Place(self._before_iteration, torch.zeros_like(is_fraction), is_exact)
-            self._places[key] = place
-        readings = self._checksum - place.checksum
-        # Between two exact steps, the shards are equal even if the machines read other ones.
-        checksum = 0 if is_exact and place.was_exact else readings % MODULUS
-        place.checksum = self._checksum
-        place.was_exact = is_exact
-        # Compiled code reads unnoticed after its first call, so only an exact step ends a doubt.
-        if key in self._doubts and not is_exact:
+        cleared = self._cleared.get(place, torch.zeros_like(is_fraction)).to(values.device)
+        self._cleared[place] = cleared if self._checksum else cleared | is_fraction
+        suspects = []
+        if self._checksum:
+            suspects = values.double().where(is_fraction & ~cleared, math.nan).tolist()
+        if all(map(math.isnan, suspects)):
+            del self._unknown[place]
             return None
-        if not readings and key not in self._doubts:
-            # A new place may still hold what an earlier iteration has read.
-            if not (is_new and self._checksum):
-                place.cleared |= is_fraction
-            return None
-        suspects = values.double().where(is_fraction & ~place.cleared, math.nan).tolist()
-        if all(map(math.isnan, suspects)) and key not in self._doubts:
-            return None
-        return [float(checksum), *suspects]
+        # In an exact step, the shards are equal even if the machines read different ones.
+        return [0.0 if is_exact else float(self._checksum % MODULUS), *suspects]
 
-    def judge(self, key: int, own: list[float], other: list[float] | None) -> bool:
+    def judge(self, place: Place, own: list[float], other: list[float] | None) -> bool:
         """Returns whether the sum counts each machine, given both machines' result of `select`."""
-        if other is not None:
-            if not set(own[1:]).isdisjoint(each for each in other[1:] if not math.isnan(each)):
+        cleared = self._cleared[place]
+        values = torch.tensor(own[1:], dtype=torch.float64, device=cleared.device)
+        undecided = torch.zeros_like(cleared)  # as when only this machine has read anything
+        if other is not None and len(other) == len(own):
+            is_equal = values == values.new_tensor(other[1:])
+            if own[0] != other[0]:
+                undecided = values.isfinite() & ~is_equal
+            elif is_equal.any():
                 return True
-            if own[:1] != other[:1]:
-                self._doubts[key] = self._iteration
-                return False
-        self._doubts.pop(key, None)
-        cleared = self._places[key].cleared
-        cleared |= torch.tensor(own[1:], device=cleared.device).isfinite()
+        self._cleared[place] = cleared | (values.isfinite() & ~undecided)
+        if undecided.any():
+            self._unknown[place] += 1
+        else:
+            del self._unknown[place]
         return False
