@@ -38,7 +38,7 @@ def measure(place: str, hosts: int, delay: int) -> dict[str, float]:
         outcome = run_on_hosts(
             "lasgd", command, Path(folder), link, (hosts, 1), variables, uses_torchrun=False
         )
-    outcome.timing()  # which raises if a host has failed
+    outcome.check()
     records = [json.loads(re.findall(r"RESULT (.*)", log)[0]) for log in outcome.logs]
     return {key: fmean(record[key] for record in records) for key in records[0]}
 

@@ -40,10 +40,14 @@ class Outcome:
     begun_at_s: float
     """The `time.time()` at which the commands were started."""
 
-    def timing(self) -> dict:
-        """Returns what programs/timed.py and lasgd have printed. Raises if a host has failed."""
+    def check(self) -> None:
+        """Raises RuntimeError if a host has failed."""
         if any(self.exit_codes):
             raise RuntimeError("\n".join(log[-3000:] for log in self.logs))
+
+    def timing(self) -> dict:
+        """Returns what programs/timed.py and lasgd have printed. Raises if a host has failed."""
+        self.check()
         found = re.findall(r"STEPS (\d+) in ([\d.]+) s", "".join(self.logs))
         return {
             "steps": int(found[0][0]),
@@ -90,17 +94,18 @@ def run_on_hosts(
     is_warm: bool = False,
     launcher_options: Sequence[str] = (),
     python: str = sys.executable,
+    has_nat: bool = True,
 ) -> Outcome:
     """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each.
 
-    The method "run" uses `lasgd run` on `links_with_nat`, and the others use torchrun. Without
-    `uses_torchrun`, each host has one rank, which starts sooner. With `is_warm`, the processes are
-    forked from one that has imported PyTorch, and may use any core.
+    The method "run" uses `lasgd run`, on `links_with_nat` if `has_nat`, and the others use
+    torchrun. Without `uses_torchrun`, each host has one rank, which starts sooner. With `is_warm`,
+    the processes are forked from one that has imported PyTorch, and may use any core.
     """
     hosts, local_ranks = layout
     cores = sorted(os.sched_getaffinity(0))
     folders = [folder / str(host) for host in range(hosts)]
-    links = links_with_nat(hosts, link) if method == "run" else [link] * hosts
+    links = links_with_nat(hosts, link) if method == "run" and has_nat else [link] * hosts
     with ShapedNetwork(links) as network, ExitStack() as cleanup:
         begin_s = time.time()
         processes = []
