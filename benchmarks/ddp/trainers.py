@@ -6,6 +6,7 @@ is best for it. D is the duration of an fp32 all-reduce on the link, in steps of
     links     lasgd at D = 10 and 100, each seed directly after its reference. DDP also runs with
               half of the steps, which gives the statistical efficiency
     launcher  `lasgd run` at D = 10, with the second host behind NAT
+    far       the same with a round trip of 80 ms
     alone     one machine with the joint batch
     hooks     PyTorch's PowerSGD and post-local SGD at D = 10. They send more until they have DDP's
               loss or are slower than lasgd. One that is as fast but worse gets further rates
@@ -18,6 +19,7 @@ import itertools
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from operator import itemgetter
 from pathlib import Path
 from statistics import median
@@ -35,6 +37,7 @@ SEEDS = (0, 1, 2)
 MIN_EFFICIENCY = {10: 0.85, 100: 0.7}
 """The bar of `lasgd`, by D."""
 MIN_SPEED = 0.8
+FAR_ROUND_TRIP_S = 0.08
 POWERSGD_RANKS = (1, 4)
 POST_LOCAL_AVERAGES = (4, 8, 16)
 """The number of averages in a run, of which the last is close to its end. Each costs ten steps."""
@@ -68,6 +71,8 @@ class Experiment:
             reference = self.run("links", "ddp", seed=seed)
             step_s = reference["training_s"] / reference["steps"]
             link = link_for(delay, step_s, self.trainer.trained_bytes)
+        if part == "far":
+            link = replace(link, latency_s=FAR_ROUND_TRIP_S / 2)
 
         def measure():
             command = self.trainer.command(lr, seed, hosts, is_half=part == "half")
@@ -88,6 +93,9 @@ class Experiment:
 
     def launcher(self, seeds):
         self.run("links", "run", 10, seeds[-1])
+
+    def far(self, seeds):
+        self.run("far", "run", 10, seeds[-1])
 
     def alone(self, seeds):
         self.run("alone", "ddp", seed=seeds[-1])
@@ -147,7 +155,7 @@ def bars(stored: Runs) -> Iterator[Bar]:
 
 
 def main() -> int:
-    parts = ["links", "launcher", "alone", "hooks"]
+    parts = ["links", "launcher", "far", "alone", "hooks"]
     parser = make_parser(NAME, __doc__)
     add_options(parser)
     parser.add_argument("work", type=Path)

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 
 from ddp.public_trainers import TRAINERS
-from ddp.trainers import compare
+from ddp.trainers import FAR_ROUND_TRIP_S, compare
 from shared.markdown import paragraph, table, value_range
 from shared.reporting import Result
 
@@ -48,6 +48,8 @@ def _method_label(run: Mapping) -> str:
         return "one machine"
     if run["part"] == "hooks":
         return f"{run['method']}, lr {run['lr']:g}"
+    if run["part"] == "far":
+        return f"**lasgd run**, round trip {1000 * FAR_ROUND_TRIP_S:.0f} ms"
     return {"lasgd": "**lasgd**", "run": "**lasgd run**"}[run["method"]]
 
 
