@@ -61,6 +61,10 @@ def test_a_logged_statistic_of_shards_changes_no_other_sum(run, variables):
         assert rank.result["counts"] == [96] and rank.result["averaged"]
 
 
+def test_taking_the_address_of_a_shard_reads_no_values(run):
+    assert [rank.result for rank in run("addresses_of_unallocated_shards")] == [{"address": 0}] * 2
+
+
 @smoke
 def test_an_untraceable_sum_of_shards_that_recurs_in_averaged_steps_is_stopped(run):
     for rank in run("reads_shards_now_and_then", SUMS_IT="1"):

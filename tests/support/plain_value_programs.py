@@ -185,6 +185,12 @@ def other_collectives_of_shards():
     return errors
 
 
+def addresses_of_unallocated_shards():
+    with torch.device("meta"):
+        model = shard(mlp())
+    return {"address": model[0].weight.to_local().data_ptr()}
+
+
 def logged_shards():
     """Logs a statistic of its shards, which it does not reduce, beside a loss that it does."""
     model = shard(mlp())

@@ -113,7 +113,7 @@ class OwnShards:
         elif function in marks.MEMORY:
             # An optimizer's kernels take addresses, and a compiler asks for the storage.
             if not self._coordinator.is_in_step and not torch.compiler.is_compiling():
-                self._untraced.add_reading(tensor.detach().sum().real.item())
+                self._add_unknown_reading()  # the memory may have been freed, or never allocated
         elif plain_value is not None:
             values = zip(tensor.flatten().tolist(), plain_value.flatten().tolist(), strict=True)
             for number, plain_number in values:

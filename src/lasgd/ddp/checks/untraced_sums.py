@@ -61,6 +61,8 @@ class UntracedSums:
         That is the checksum of the readings, followed by the values, with NaN for those that say
         nothing. It synchronizes a GPU only if something has been read.
         """
+        if not self._checksum and place in self._cleared and place not in self._unknown:
+            return None  # as for most sums, which then launch no further kernel
         values = tensor.detach().flatten()
         is_fraction = values % 1 > 0
         cleared = self._cleared.get(place, torch.zeros_like(is_fraction)).to(values.device)
