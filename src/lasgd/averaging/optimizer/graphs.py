@@ -83,9 +83,10 @@ def _observe_passes() -> None:
     """Wraps the function in which `backward` and `grad` end, however they were imported."""
     from torch._dynamo.eval_frame import skip_code
 
-    run_backward = torch.autograd._engine_run_backward
+    run_backward = getattr(torch.autograd, "_engine_run_backward", None)
+    if run_backward is None:  # a later release may rename it
+        return
 
-    @functools.wraps(run_backward)
     def examine_and_run(roots: Any, *args: Any, **kwargs: Any) -> Any:
         # Reentrant checkpointing runs a pass for a part of the model within the program's pass.
         is_own = not torch.compiler.is_compiling() and torch._C._current_graph_task_id() == -1
