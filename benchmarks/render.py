@@ -47,6 +47,7 @@ BLOCKS = {
     "census": census_blocks.summary,
     "census_hosts": census_blocks.hosts,
     "census_tasks": census_blocks.tasks,
+    "collectives": speed_blocks.collectives,
     "copies": cost_blocks.copies,
     "cycle_cost": cost_blocks.cycle_cost,
     "ddp_launcher": ddp_blocks.launcher,

@@ -2,7 +2,8 @@
 
     python benchmarks/ddp/collectives.py
 
-The hosts have one rank each, and a round trip of 80 ms. All can reach each other directly.
+The hosts have one rank each, and a round trip of 80 ms. Those behind NAT reach each other only
+through the first, so they have no bar.
 """
 
 import json

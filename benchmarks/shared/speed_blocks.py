@@ -1,4 +1,4 @@
-"""The generated tables on peers, on the phases of a program, and on the age of the means."""
+"""The generated tables on peers, the phases of a program, the age of means, and collectives."""
 
 from collections.abc import Mapping
 
@@ -46,4 +46,13 @@ def ages(results: Mapping[str, Result]) -> str:
     rows = [["averages", *columns.values()]]
     for name, run in results["ddp_ages"]["figures"]["runs"].items():
         rows.append([name, *(f"{run[key]:.2f}" for key in columns)])
+    return table(rows)
+
+
+def collectives(results: Mapping[str, Result]) -> str:
+    """Tabulates the round trips of each kind of small collective."""
+    runs = results["ddp_collectives"]["figures"]["runs"]
+    kinds = [kind for kind in runs["2 hosts"] if kind != "commit"]
+    rows = [["collective", *runs]]
+    rows += [[f"`{kind}`", *(f"{run[kind]:.2f}" for run in runs.values())] for kind in kinds]
     return table(rows)

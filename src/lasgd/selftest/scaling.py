@@ -69,7 +69,7 @@ class Scenario:
         all_reduce_s = self.all_reduce_s(self.model_bytes, machines)
         last_bucket_s = self.all_reduce_s(min(self.model_bytes, BUCKET_BYTES), machines)
         backward_s = max(all_reduce_s, 2 * self.compute_s / 3 + last_bucket_s)
-        # Under `lasgd run`, a small collective takes one hop with any number of machines.
+        # Under `lasgd run`, a small collective takes one hop, unless NAT needs the relay.
         collectives_s = self.collectives * self.latency_s
         ddp_s = self.compute_s / 3 + backward_s + collectives_s
 
