@@ -36,8 +36,9 @@ class ObjectiveMonitor:
     - Only some groups maximize.
     - The program reverses a gradient (reversals.py).
 
-    Other games show none of them. Those with momentum of their own bear the outer momentum. So only
-    an optimizer without it is left unchanged if its passes could hide a game (graphs.py).
+    Other games show none of them. In the ablation, Adam bears the outer momentum in a game, and
+    RMSprop does not. So only an optimizer with little momentum of its own is left unchanged if its
+    passes could hide a game (graphs.py).
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]):

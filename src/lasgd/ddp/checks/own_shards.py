@@ -84,7 +84,7 @@ class OwnShards:
         program_calls.remove_handler(self._on_call)
 
     def begin_forward(self) -> None:
-        """Forgets the numbers that the program has taken from its shards, unless it evaluates."""
+        """Forgets the untraced readings, and in a training pass the traced numbers too."""
         self._untraced.begin_forward()
         if torch.is_grad_enabled():
             self._numbers.clear()

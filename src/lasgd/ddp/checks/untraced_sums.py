@@ -33,7 +33,7 @@ class UntracedSums:
     def __init__(self) -> None:
         self._checksum = 0  # of the readings
         self._calls = Counter[int]()  # by call stack
-        self._cleared: dict[Place, Tensor] = {}  # whether each element is
+        self._cleared: dict[Place, Tensor] = {}  # a flag for each element
         self._unknown = Counter[Place]()  # the sums in a row without a verdict
 
     @property
