@@ -5,6 +5,7 @@ library once had.
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -12,7 +13,9 @@ from faults.defects import DEFECTS
 from faults.invariants import Event, History, Violation
 from faults.real_cluster import run_real
 from faults.schedule import KINDS, Fault, Schedule, draw_virtual_schedule
+from faults.scheduler import Scheduler
 from faults.simulation import simulate
+from faults.virtual_modules import virtual_modules
 from faults.workload import Workload
 from resilience import random_faults
 from simulated_devices import also_on_devices
@@ -50,6 +53,15 @@ def test_the_seeds_include_every_fault_a_restart_of_the_first_machine_and_a_loss
 
 def test_a_seed_has_the_same_trace_every_time():
     assert random_faults.run_virtual(3).trace() == random_faults.run_virtual(3).trace()
+
+
+def test_a_real_thread_that_reads_the_clock_does_not_advance_virtual_time():
+    scheduler = Scheduler(seed=0, preemption_rate=0.0)
+    clock = virtual_modules(scheduler, lambda machine: False)["time"]
+    with ThreadPoolExecutor() as pool:
+        pool.submit(lambda: clock.perf_counter()).result()
+    assert scheduler.now_s == 0
+    assert clock.perf_counter() == scheduler.now_s > 0
 
 
 @pytest.mark.slow

@@ -8,7 +8,6 @@ of the lighthouse is the library's own code. Only the sockets (network.py), the 
 
 import contextlib
 import functools
-import gc
 import logging
 import os
 import random
@@ -99,7 +98,6 @@ class VirtualCluster:
             mock.patch.object(simulated_device.settings, "now_s", lambda: self._scheduler.now_s),
             warnings.catch_warnings(action="ignore"),
             _seeded_generators(),
-            _without_collection(),
         ):
             try:
                 yield
@@ -381,15 +379,3 @@ def _seeded_generators() -> Iterator[None]:
         finally:
             random.setstate(python_state)
             np.random.set_state(numpy_state)
-
-
-@contextlib.contextmanager
-def _without_collection() -> Iterator[None]:
-    """Keeps the finalizers of earlier runs from drawing on this run's random numbers."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()

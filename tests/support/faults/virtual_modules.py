@@ -18,7 +18,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 from faults.scheduler import MIN_WAIT_S, Scheduler, Task, WaitQueue
@@ -159,21 +159,27 @@ class Thread:
 
 
 class _Module:
-    """A module in which some attributes are replaced."""
+    """A module that has the attributes of `replacements`, but only for the simulation's thread.
 
-    def __init__(self, module: ModuleType, **replacements: Any):
-        self._module = module
-        vars(self).update(replacements)
+    Other threads, such as those of a run that was never closed, get the real module. They would
+    advance the virtual clock at arbitrary moments.
+    """
+
+    def __init__(self, module: ModuleType, replacements: object):
+        self._module, self._replacements = module, replacements
+        self._thread = threading.get_ident()
 
     def __getattr__(self, name: str) -> Any:
+        if threading.get_ident() == self._thread and hasattr(self._replacements, name):
+            return getattr(self._replacements, name)
         return getattr(self._module, name)
 
 
-class _OperatingSystem(_Module):
-    """The `os` of the process whose thread is running."""
+class _OperatingSystem:
+    """What differs in the `os` of the process whose thread is running."""
 
     def __init__(self, scheduler: Scheduler, is_disk_full: Callable[[int], bool]):
-        super().__init__(os, urandom=scheduler.random.randbytes)
+        self.urandom = scheduler.random.randbytes
         self._scheduler, self._is_disk_full = scheduler, is_disk_full
         self._owners: dict[int, set[int]] = {}
 
@@ -256,11 +262,14 @@ def virtual_modules(scheduler: Scheduler, is_disk_full: Callable[[int], bool]) -
     def bound(kind: type, **options: Any) -> Callable[..., Any]:
         return functools.partial(kind, scheduler, **options)
 
+    def replace(module: ModuleType, **attributes: Any) -> _Module:
+        return _Module(module, SimpleNamespace(**attributes))
+
     return {
-        "time": _Module(
+        "time": replace(
             time, perf_counter=read_clock, time=read_clock, sleep=sleep, thread_time=float
         ),
-        "threading": _Module(
+        "threading": replace(
             threading,
             Thread=bound(Thread),
             Event=bound(Event),
@@ -269,7 +278,7 @@ def virtual_modules(scheduler: Scheduler, is_disk_full: Callable[[int], bool]) -
             Condition=None,  # a real one would block all virtual threads
             get_ident=lambda: scheduler.current.number,
         ),
-        "queue": _Module(queue, Queue=bound(Queue), SimpleQueue=bound(Queue)),
-        "os": _OperatingSystem(scheduler, is_disk_full),
-        "atexit": _Module(atexit, register=lambda function: None, unregister=lambda function: None),
+        "queue": replace(queue, Queue=bound(Queue), SimpleQueue=bound(Queue)),
+        "os": _Module(os, _OperatingSystem(scheduler, is_disk_full)),
+        "atexit": replace(atexit, register=lambda function: None, unregister=lambda function: None),
     }
