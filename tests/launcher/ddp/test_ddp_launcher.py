@@ -176,6 +176,20 @@ def test_a_collective_that_an_ended_rank_has_not_called_fails_before_the_timeout
 
 
 @pytest.mark.slow
+def test_the_cause_of_a_failure_is_named_and_not_the_rank_whose_gloo_notices_it_first(run):
+    code = f"{TORCH}dist.init_process_group('gloo')\n"
+    code += "if dist.get_rank() == 0: dist.barrier()\n"
+    code += "dist.destroy_process_group()\n"
+    code += "while not os.path.exists('exited'): time.sleep(0.05)\n"
+    code += "time.sleep(0.5)\nraise ValueError('the cause')"
+    code = f"import atexit; atexit.register(open, 'exited', 'w')\n{code}"
+    machine = run("--ranks=2 --keep-backend", code)
+    machine.wait_exit(1)
+    assert re.search(r"rank 1 on \S+ failed: the cause\s*$", machine.output), machine.output
+    assert machine.output.count("Traceback") == 1
+
+
+@pytest.mark.slow
 def test_a_program_that_bypasses_its_wrapper_is_told_so(pair):
     code = f"{TORCH}dist.init_process_group()\nmodule = torch.nn.Linear(2, 2)\n"
     code += "wrapper = torch.nn.parallel.DistributedDataParallel(module)\n"

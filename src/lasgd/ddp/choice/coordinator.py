@@ -111,6 +111,11 @@ class Coordinator:
         self._optimizers = OptimizerWatch(lambda: self._parameters, self._on_step, self.calls)
         self._recorder: Any = None
 
+    @property
+    def failure(self) -> str:
+        """Why the checks have ended the run on all ranks, or ""."""
+        return self._lockstep.failure
+
     # Wrappers
 
     def wait_wrapper(self) -> None:

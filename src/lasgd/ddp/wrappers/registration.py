@@ -129,6 +129,11 @@ def count_passes() -> int:
     return sum(coordinator.total_passes for coordinator in _coordinators.values())
 
 
+def read_failure() -> str:
+    """Returns why the checks have ended the run on all ranks, or "" if they have not."""
+    return next((each.failure for each in _coordinators.values()), "")
+
+
 def _find_exit_error() -> BaseException | None:
     """Returns the exception that ends the program, if any."""
     error = sys.exception() or getattr(sys, "last_value", None)

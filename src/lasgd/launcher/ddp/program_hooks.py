@@ -9,6 +9,7 @@ restart, they show it the steps and the calls of `torch.save`.
 import functools
 import inspect
 import os
+import re
 import sys
 import time
 from datetime import timedelta
@@ -18,7 +19,7 @@ from typing import Any, NoReturn
 from wrapt import register_post_import_hook
 
 from lasgd.ddp import patching
-from lasgd.errors import ConfigurationError, LasgdError
+from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.launcher.ddp.step_boundaries import StepBoundaries
 from lasgd.launcher.processes.progress_file import ProgressFile, progress_path
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
@@ -32,6 +33,9 @@ the process group's timeout."""
 RANK_PID = "LASGD_RANK_PID"
 """The environment variable with the ID of the process that has called `init_process_group`. Child
 processes inherit it."""
+
+LOST_BY_GLOO = r"gloo.transport.*Connection (closed|reset) by peer"
+"""Gloo raises a plain RuntimeError, which only its text distinguishes from the program's own."""
 
 NESTED_LAUNCHER = (
     "the command starts or numbers its own ranks, but lasgd run does that too. Remove torchrun, or "
@@ -163,6 +167,11 @@ def _is_rank() -> bool:
 def _on_exception(launch: Launch, previous: Any, kind: type, error: Any, traceback: Any) -> None:
     if isinstance(error, ConfigurationError):
         _refuse(launch, str(error))
+    if _is_rank() and re.search(LOST_BY_GLOO, str(error)):
+        from lasgd.ddp.wrappers.registration import read_failure
+
+        # This rank may exit before the one that has caused it, and must not be taken for the cause.
+        error = PeerError(read_failure() or f"Gloo has lost another rank: {error}")
     # A parent, such as `accelerate launch`, only raises that its child has failed.
     if _is_rank() or not os.path.exists(os.environ.get(ERROR_FILE, "")):
         record_error(error)
