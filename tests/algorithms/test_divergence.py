@@ -74,6 +74,15 @@ def test_it_is_judged_again_after_that_and_the_others_continue_together():
     assert max((vector(a) - vector(b)).abs().max() for a in ranks.models for b in ranks.models) < 20
 
 
+def test_a_jump_of_weights_that_the_script_keeps_writing_to_is_no_divergence():
+    ranks = started()
+    for name in ranks.replicas[1].layout.slot_names:
+        ranks.replicas[1].counters.record_written(name)
+    move(ranks, 1, 1000 * MAX_DRIFT_GROWTH)
+    ranks.cycle()
+    assert ranks.run_states[0].membership.health_incidents == []
+
+
 def test_a_step_that_is_merely_large_takes_part():
     ranks = started()
     move(ranks, 1, 0.5 * MAX_DRIFT_GROWTH)

@@ -192,6 +192,10 @@ class Recovery:
         drift = latest.drift(views, is_exact=has_spike)
         if math.isfinite(drift):
             self._record_drift(views, latest, drift)
+        # A new mask or a load looks like divergence, and a recovery would undo it.
+        written = set(counters.written_parameters)
+        if written and any(rows.slot.name in written for rows in views.fragment.rows):
+            return False
         # Weighting by speed or by shard lengthens the local steps on purpose.
         drift /= max(1.0, counters.lr_scale)
         norm = partial(latest.norm, views)  # a pass over the fragment, which is rarely needed
