@@ -51,6 +51,13 @@ def test_an_optimizer_that_steps_once_per_epoch_does_not_make_validations_freque
     assert all(place.is_pause(Moment(20 * epoch, (20 * epoch, epoch))) for epoch in range(9))
 
 
+@pytest.mark.parametrize(("interval", "count"), [(1, 0), (10, 0), (11, 19), (500, 19)])
+def test_listing_the_parameters_is_a_pause_only_if_it_is_rare(interval, count):
+    place = Place()
+    steps = range(0, 20 * interval, interval)
+    assert sum(place.is_rare(Moment(step, (step,))) for step in steps) == count
+
+
 class Counter:
     is_possible = True
     now = Moment(100, (100,))
@@ -88,6 +95,8 @@ def watched():
         lambda model: model.eval(),
         lambda model: model.state_dict(),
         lambda model: list(model.parameters()),
+        lambda model: list(model.modules()),
+        lambda model: model.apply(id),
         lambda model: torch.no_grad()(model.__call__)(torch.ones(2)),
         lambda model: torch.no_grad()(model.blocks[0].__call__)(torch.ones(2)),
     ],

@@ -125,6 +125,20 @@ def test_a_pause_after_a_rollback_does_not_bring_the_later_weights_back(run):
     assert stepped == pytest.approx(before, rel=0.15)
 
 
+@smoke
+def test_a_pause_keeps_a_load_into_weights_that_are_clamped_in_every_step(run):
+    best, trained, loaded = common(run("loads_into_clamped_weights", (0, 0, 1)), "losses")
+    assert loaded == best > 1.1 * trained
+
+
+def test_a_program_that_reads_its_weights_now_and_then_gets_the_mean_each_time(run):
+    assert len(set(common(run("reads_through_its_modules"), "seen"))) == 6
+
+
+def test_a_second_pruning_selects_by_the_mean(run):
+    assert len(set(common(run("prunes_again"), "masks"))) == 2
+
+
 def test_a_pause_soon_after_a_small_write_or_a_pruning_has_that_change(run):
     ranks = run("writes_now_and_then", (0, 0, 1))
     common(ranks, "losses")

@@ -229,6 +229,41 @@ def rolls_back():
     return {"losses": [before, trained, loaded, program.train(1).evaluate()]}
 
 
+def loads_into_clamped_weights():
+    program = Program()
+    matrices = [each for each in program.module.parameters() if each.dim() == 2]
+
+    def clamp():
+        for each in matrices:
+            each.data.clamp_(-0.1, 0.1)
+
+    best = copy.deepcopy(program.train(15, clamp).module.state_dict())
+    losses = [program.evaluate(), program.train(60, clamp).evaluate()]
+    program.train(10, clamp).module.load_state_dict(best)
+    return {"losses": [*losses, program.evaluate()]}
+
+
+def reads_through_its_modules():
+    """Merges and a target network read the weights without evaluating or saving."""
+    program = Program()
+    seen = []
+    for _ in range(3):
+        seen.append(fingerprint(program.train(15).module.parameters()))
+        layers = [each for each in program.train(15).module.modules() if hasattr(each, "weight")]
+        seen.append(fingerprint(each.weight for each in layers))
+    return {"seen": seen}
+
+
+def prunes_again():
+    program = Program()
+    layer = prune.identity(program.module[2], "weight")
+    prune.l1_unstructured(program.train(20).module[2], "weight", 0.3)
+    masks = [fingerprint([layer.weight_mask])]
+    program.train(20)
+    prune.global_unstructured([(layer, "weight")], prune.L1Unstructured, amount=0.3)
+    return {"masks": [*masks, fingerprint([layer.weight_mask])]}
+
+
 def writes_now_and_then():
     program = Program()
     bias = program.module[-1].bias

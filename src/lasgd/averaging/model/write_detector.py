@@ -93,6 +93,10 @@ class Fingerprinter:
         has_changed = largest_changes > RELATIVE_TOLERANCE * largest_entries
         return list(itertools.compress(self.slots, has_changed))
 
+    def measure(self, change: np.ndarray) -> np.ndarray:
+        """Returns the length of each tensor's part in a difference of two fingerprints."""
+        return np.sqrt(np.add.reduceat(np.square(change, dtype=np.float64), self._offsets[:-1]))
+
     @torch.inference_mode(False)
     def _create_views(self) -> None:
         """Creates views of the tensors, which stay valid until a tensor's address changes."""

@@ -159,12 +159,12 @@ class BackgroundAveraging:
     def accept(self) -> None:
         """Tells the write detectors that an optimizer may have changed the model."""
         self.averager.write_monitor.accept()
-        if self.pauses.copies:
-            self.pauses.copies.accept()
+        self.pauses.accept()
 
     def check(self) -> None:
         """Tells the averager that the program may have changed the model."""
         self.averager.write_monitor.check()
+        self.pauses.constraints.accept()
 
     def _before_step(self) -> None:
         averager = self.averager
@@ -176,6 +176,7 @@ class BackgroundAveraging:
             averager.write_monitor.accept()
         with self._timer.spending("rounds_s"):
             averager.before_step()
+            self.pauses.constraints.before_step(averager.conditions().written)
             if self._merges_early:
                 averager.replica.merge_and_defer()
 
@@ -193,8 +194,7 @@ class BackgroundAveraging:
                 self._say_first_line()
         steps = averager.counters.local_steps
         self._is_link_faster |= self.link_share.add_step(steps, averager.group.bytes_sent)
-        if self.pauses.copies:
-            self.pauses.copies.accept()
+        self.pauses.accept()
         self.pauses.board.move(passes=0)
 
 

@@ -7,6 +7,7 @@ by its call stack: one from a place that keeps recurring is no pause. A validati
 
 import functools
 import math
+import operator
 import os
 import threading
 import weakref
@@ -29,6 +30,8 @@ MAX_STEP_RATIO = 10
 """A step of one optimizer may span this many of another, as a generator's does of its critic's."""
 KNOWN_STEPS = 2
 """The loop's own calls of `parameters()` have all occurred after this many steps."""
+MAX_AVERAGE_INTERVAL = 10
+"""A moving average reads `parameters()` at least this often, and must not wait each time."""
 
 
 class Moment(NamedTuple):
@@ -44,8 +47,8 @@ class Look(Enum):
 
     ALONE = auto()  # any rank may do this alone
     SHARED = auto()  # all ranks that share the shards of a model do this together
-    # Programs call `parameters()` for many reasons. Only the first call from each place counts,
-    # which is how a program reads its weights when the training has ended.
+    # Programs call `parameters()` and `modules()` for many reasons. Only a first or a rare call
+    # from a place counts, as when they merge an adapter or update a target network.
     PARAMETERS = auto()
 
 
@@ -84,6 +87,14 @@ class Place:
         if 1 in gaps or not any(gaps):
             self._consecutive.append(max(now.steps))
         return max(now.steps) - self._consecutive[0] > WINDOW_STEPS
+
+    def is_rare(self, now: Moment) -> bool:
+        """Records a look that may not read any weights, and returns whether it begins a pause."""
+        previous, self._latest = self._latest, now
+        if previous is None:
+            return max(now.steps) > KNOWN_STEPS
+        gaps = map(operator.sub, now.steps, previous.steps, strict=True)
+        return max(gaps) > MAX_AVERAGE_INTERVAL
 
 
 class Looks:
@@ -140,12 +151,8 @@ class Looks:
         if not self._pauser.is_possible:
             return
         now = self._pauser.now
-        key = hash_stack()
-        is_new = key not in self._places
-        is_pause = self._places.setdefault(key, Place()).is_pause(now)
-        if look is Look.PARAMETERS:
-            is_pause = is_new and max(now.steps) > KNOWN_STEPS
-        if is_pause:
+        place = self._places.setdefault(hash_stack(), Place())
+        if place.is_rare(now) if look is Look.PARAMETERS else place.is_pause(now):
             self._pauser.wait_mean(is_shared=look is Look.SHARED)
 
 
@@ -178,7 +185,9 @@ def _replace_methods() -> None:
     """Replaces methods of the class, because a copy or a pickle must not refer to lasgd."""
     for name in ("state_dict", "__getstate__", "_apply"):
         replace(nn.Module, name, functools.partial(_looking, Look.ALONE))
-    replace(nn.Module, "named_parameters", functools.partial(_looking, Look.PARAMETERS))
+    for name in ("named_parameters", "apply"):
+        replace(nn.Module, name, functools.partial(_looking, Look.PARAMETERS))
+    replace(nn.Module, "named_modules", _walking)
     replace(nn.Module, "train", _train_or_look)
     # TorchScript calls a method of this name, if a module has one.
     setattr(nn.Module, "__prepare_scriptable__", _looking(Look.ALONE, lambda module: module))  # noqa: B010
@@ -202,6 +211,17 @@ def _looking(look: Look, original: Callable) -> Callable:
             end(looks)
 
     return method
+
+
+def _walking(original: Callable) -> Callable:
+    begin_walk = _looking(Look.PARAMETERS, original)
+
+    @functools.wraps(original)
+    def named_modules(self: nn.Module, memo: Any = None, *args: Any, **kwargs: Any) -> Any:
+        # The calls for the children have a `memo`, and a large model has thousands of them.
+        return (begin_walk if memo is None else original)(self, memo, *args, **kwargs)
+
+    return named_modules
 
 
 def _train_or_look(original: Callable) -> Callable:

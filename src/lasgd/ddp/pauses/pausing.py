@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils import prune
 
 from lasgd.averaging.averager import Averager
 from lasgd.averaging.model import pause
@@ -20,6 +21,7 @@ from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
 from lasgd.ddp.checks.lockstep import Lockstep
 from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.pauses.agreement import Board, HeldMean, PausingRounds
+from lasgd.ddp.pauses.constraints import Constraints
 from lasgd.ddp.pauses.looks import Looks, Moment
 from lasgd.ddp.pauses.statistics import RunningStatistics
 from lasgd.ddp.ranks.cluster import Cluster
@@ -84,8 +86,9 @@ class Pauses:
         is_leader = averager.is_member and not reductions[0].grid
         clients = self._node if is_leader or len(sources) > 1 else []
         self.board = Board(cluster.new_channel(), averager, self._pieces, sources, clients)
-        self.copies = self._watch_copies() if copies else None
-        """Finds the program's writes to weights that are not the averaged tensors themselves."""
+        # It finds the program's writes to weights that are not the averaged tensors themselves.
+        self._copies = self._watch_copies() if copies else None
+        self.constraints = Constraints(layout)
 
         models = [each.find_root() for each in reductions]
         self._statistics = RunningStatistics(models)
@@ -116,6 +119,12 @@ class Pauses:
         tensors = (each for one in self._reductions for each in one.find_model_weights())
         holder._parameters.update({str(index): each for index, each in enumerate(tensors)})
         return WriteDetector(FlatLayout(holder))
+
+    def accept(self) -> None:
+        """Records the current weights as the result of an optimizer."""
+        self.constraints.add_update()
+        if self._copies:
+            self._copies.accept()
 
     def close(self) -> None:
         """Stops watching the program and answering the other ranks."""
@@ -186,10 +195,14 @@ class Pauses:
                 if averager.is_member:
                     pause.take_mean(averager.replica, {slot.tensor() for slot in written})
                 has_mean = self._wait_copied(means)
-            if self.copies:
-                self.copies.accept()
+            if self._copies:
+                self._copies.accept()
+            self.constraints.accept()
             for tensor, values in kept:
                 tensor.copy_(values)
+            for reduction in self._reductions:
+                if not reduction.grid:
+                    _renew_pruned(reduction.find_root())
         return has_mean
 
     def _find_written(self) -> list[TensorSlot] | None:
@@ -205,11 +218,12 @@ class Pauses:
             if not is_alike or size * (1 + dtype.is_complex) != slot.shape.numel():
                 return None
 
-        recurring = self._averager.conditions().written
-        written = []
-        for detector in filter(None, (self._averager.replica.writes.detector, self.copies)):
+        recurring = self.constraints.names
+        replaced = self.constraints.find_replaced()
+        written = list(replaced)
+        for detector in filter(None, (self._averager.replica.writes.detector, self._copies)):
             changed = [slot for slot in detector.wait_changed() if slot.name not in recurring]
-            if 2 * sum(slot.shape.numel() for slot in changed) >= detector.layout.size:
+            if 2 * sum(slot.shape.numel() for slot in changed + replaced) >= detector.layout.size:
                 return None
             written += changed
         return written
@@ -272,3 +286,13 @@ class Pauses:
         if not self._has_reported:
             self._has_reported = True
             report(f"rank {self._rank} evaluates or saves its own replica, because {problem}")
+
+
+@torch.inference_mode()  # in which that pass may have run
+def _renew_pruned(model: nn.Module) -> None:
+    """Updates the masked weights of the latest forward pass, by which the next pruning selects."""
+    for module in model.modules():
+        for hook in module._forward_pre_hooks.values():
+            if isinstance(hook, prune.BasePruningMethod):
+                # In place, because `global_unstructured` has collected them before its look.
+                getattr(module, hook._tensor_name).data.copy_(hook.apply_mask(module))

@@ -1,0 +1,64 @@
+"""Tells the masks and clamps that a program keeps applying from a load into the same tensors.
+
+A pause gives such a tensor the mean, which nearly meets the constraint too. But it must keep what
+the program has loaded. A constraint returns the weights to the nearest allowed point, so it moves
+them no further than the step before it has. A larger write has replaced them.
+"""
+
+import itertools
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from lasgd.averaging.model.write_detector import Fingerprinter
+from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
+
+MARGIN = 2.0
+"""Fingerprints only estimate the length of a change."""
+
+
+class Constraints:
+    """Watches the tensors with recurring writes. Only `find_replaced` synchronizes a GPU."""
+
+    def __init__(self, layout: FlatLayout):
+        self.names: Sequence[str] = ()
+        """The tensors that are watched."""
+        self._layout = layout
+        self._fingerprinter: Fingerprinter | None = None
+        self._accepted = torch.empty(0)
+        self._updates: list[Tensor] = []  # of the latest step, one for each optimizer
+
+    def before_step(self, names: Sequence[str]) -> None:
+        """Watches the named tensors from this step on."""
+        if names != self.names:
+            self.names = names
+            slots = [slot for slot in self._layout.slots if slot.name in names]
+            self._fingerprinter = Fingerprinter(slots, self._layout) if slots else None
+        self._updates = []
+        self.accept()
+
+    def add_update(self) -> None:
+        """Records how far an optimizer has moved the tensors since `accept`."""
+        if self._fingerprinter:
+            before = self._accepted
+            self.accept()
+            self._updates.append(self._accepted - before)
+
+    def accept(self) -> None:
+        """Records the current values as those of the training."""
+        if self._fingerprinter:
+            self._accepted = self._fingerprinter.take()
+
+    def find_replaced(self) -> list[TensorSlot]:
+        """Returns the tensors that have changed since `accept` by more than a constraint would."""
+        source = self._fingerprinter
+        if source is None:
+            return []
+        before = self._accepted.cpu().numpy()
+        after = source.take().cpu().numpy()
+        step_lengths = sum(source.measure(each.cpu().numpy()) for each in self._updates)
+        # After a rollback from NaN, the lengths are NaN, and this is False.
+        is_small = source.measure(after - before) <= MARGIN * step_lengths
+        small = set(itertools.compress(source.slots, is_small))
+        return [slot for slot in source.find_changed(before, after) if slot not in small]
