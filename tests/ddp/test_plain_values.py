@@ -179,6 +179,28 @@ def test_clipping_returns_a_norm_of_the_plain_size(run, variables):
     assert ratio == pytest.approx(1, abs=0.15)
 
 
+@pytest.mark.parametrize(
+    ("machines", "variables"),
+    [pytest.param((0, 0, 1), {}, marks=smoke), ((0, 0, 1, 1), {"IS_SHARDED": "1"})],
+)
+def test_all_ranks_skip_the_step_in_which_one_has_a_bad_batch(run, machines, variables):
+    for rank in run("skips_bad_batches", machines=machines, **variables):
+        assert rank.result["skipped"] == [20, 30]
+        assert rank.result["averaged"] > 25
+
+
+def test_a_program_that_logs_its_norm_after_the_step_does_not_wait_for_it(run):
+    first, _ = run("logs_its_norm")
+    assert first.result["averaged"] > 20
+    assert "waits for the norms" not in first.output
+
+
+def test_a_rank_that_leaves_out_its_clipping_does_not_block_the_others(run):
+    first, _ = run("logs_its_norm", LEAVES_OUT="1")
+    assert first.result["averaged"] > 20
+    assert first.output.count("waits for the norms") == 1
+
+
 @smoke
 def test_a_program_that_skips_steps_by_its_own_norm_becomes_exact(run):
     threshold = 1.05 * max(run("skips_by_norm", None, BY_HAND="1")[0].result["norms"])

@@ -484,6 +484,44 @@ def skips_by_norm():
     return {"norms": norms[50:], "averaged": lasgd.stats().get("lasgd/averaged_steps", 0)}
 
 
+def skips_bad_batches():
+    """The last rank meets a NaN and a spike. A step that is taken all-reduces its loss."""
+    is_sharded = "IS_SHARDED" in os.environ
+    model = shard(mlp()) if is_sharded else DistributedDataParallel(mlp())
+    optimizer = torch.optim.AdamW(model.parameters(), 0.003)
+    factors = {20: math.nan, 30: 1000.0} if dist.get_world_size() - 1 == RANK else {}
+    skipped = []
+    for step in range(40):
+        optimizer.zero_grad()
+        loss = loss_of(model) * factors.get(step, 1.0)
+        loss.backward()
+        norm = clip_grad_norm_(model.parameters(), 1.0)
+        if not (norm.full_tensor() if is_sharded else norm) < 20:
+            skipped.append(step)
+            continue
+        optimizer.step()
+        dist.all_reduce(loss.detach())
+    return {"skipped": skipped, "averaged": lasgd.stats().get("lasgd/averaged_steps", 0)}
+
+
+def logs_its_norm():
+    """The norm is read after the step. With LEAVES_OUT it is before, and one rank once has none."""
+    model = DistributedDataParallel(mlp())
+    optimizer = torch.optim.AdamW(model.parameters(), 0.003)
+    for step in range(30):
+        optimizer.zero_grad()
+        loss_of(model).backward()
+        if "LEAVES_OUT" not in os.environ:
+            norm = clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            norm.item()
+        elif (RANK, step) != (1, 20):
+            clip_grad_norm_(model.parameters(), 1.0).item()
+            optimizer.step()
+        dist.barrier()
+    return {"averaged": lasgd.stats().get("lasgd/averaged_steps", 0)}
+
+
 def mismatched_collectives():
     lockstep.CONFIRM_S = lockstep.GRACE_S = 1.0
     other_group = dist.new_group()

@@ -2,7 +2,8 @@
 
 lockstep        ranks that run ahead, are lost, or wait for each other in different collectives
 optimizers      optimizers that cannot be averaged, and learning rates that differ
-norms           decisions on the gradient's norm
+norms           gradient norms that are larger than DDP's
+norm_decisions  ranks that would decide differently by such a norm
 unlike_data     ranks whose data has different distributions
 unaveraged      buffers that differ, and parameters that change without an optimizer
 shard_copies    copies of a shard that should be equal

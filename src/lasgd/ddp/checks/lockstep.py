@@ -196,6 +196,8 @@ class Status(NamedTuple):
     collectives: Count = 0
     """The program's collectives on the default process group since averaging last began."""
     projections: Sequence[Projection] = ()
+    reads_norm: bool = False
+    """Whether the program may decide by the result of `clip_grad_norm_` (norm_decisions.py)."""
     position: Position | None = None
     """Where a rank has made no progress for some time. Any rank may send that."""
 

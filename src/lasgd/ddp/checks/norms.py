@@ -112,11 +112,15 @@ def _join_small(vectors: Sequence[Tensor]) -> list[Tensor]:
     return joined
 
 
-def scale_returned_norms(read_ratio: Callable[[int, Sequence[Tensor]], float]) -> None:
+def scale_returned_norms(
+    read_ratio: Callable[[int, Sequence[Tensor]], float],
+    on_clipped: Callable[[Tensor, Sequence[Tensor]], None],
+) -> None:
     """Multiplies what `clip_grad_norm_` and `get_total_norm` return by a ratio.
 
     `read_ratio` receives the number of parameters, and the tensors whose norm was taken.
     The clipping itself keeps using the local norm, as the update rule expects.
+    `on_clipped` receives the result of `clip_grad_norm_`, which it may change, and the gradients.
     """
     latest_ratio = 1.0  # of `get_total_norm`
 
@@ -127,6 +131,8 @@ def scale_returned_norms(read_ratio: Callable[[int, Sequence[Tensor]], float]) -
             clip(parameters, max_norm, total_norm, *args)
             if ratio != 1:
                 local_tensor(total_norm).mul_(ratio)
+            if not torch.compiler.is_compiling():
+                on_clipped(local_tensor(total_norm), gradients)
 
         return clip_and_scale
 

@@ -26,6 +26,7 @@ from lasgd.averaging.optimizer.step_hooks import (
 )
 from lasgd.averaging.update_rule import families
 from lasgd.ddp.checks.lockstep import LEAD, CallLog, Resumed, Status
+from lasgd.ddp.checks.norm_decisions import ReadProbe
 from lasgd.ddp.checks.norms import SkipWatch
 from lasgd.ddp.checks.unaveraged import ChangeWatch
 from lasgd.errors import ConfigurationError
@@ -68,6 +69,7 @@ class OptimizerWatch:
         """Whether one of the wrappers' optimizers is stepping, and not running its closure."""
         self.is_stepping = False
         """The same, but also within the closure."""
+        self.norm_reads = ReadProbe()
         self._parameters = parameters
         self._on_step = on_step
         self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
@@ -93,6 +95,7 @@ class OptimizerWatch:
 
     def close(self) -> None:
         """Removes the hooks."""
+        self.norm_reads.end()
         for hook in self._hooks:
             hook.remove()
 
@@ -114,6 +117,7 @@ class OptimizerWatch:
         return any(each.state_dict().get("_growth_tracker") == 0 for each in self._scalers)
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        self.norm_reads.end()
         record = self._record(optimizer)
         size = _count_parameters(optimizer)
         if record.size != size:
@@ -136,6 +140,7 @@ class OptimizerWatch:
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         self.is_in_step = False
         loss = closure()
+        self.norm_reads.end()
         self.is_in_step = True
         return loss
 
@@ -165,7 +170,7 @@ class OptimizerWatch:
         status = Status("pass", problem, rates, self._steps, self._has_changed, self._resumed)
         self._has_changed = False
         self._resumed = None
-        return status
+        return status._replace(reads_norm=self.norm_reads.has_read)
 
     def _watch_unstepped(self) -> None:
         for changed in self._watch.add_pass():

@@ -28,6 +28,7 @@ from lasgd.ddp.checks.lockstep import (
     Lockstep,
     Status,
 )
+from lasgd.ddp.checks.norm_decisions import WAITS_FOR_NORMS, wait_common_norm
 from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.checks.unaveraged import sampled_checksum
@@ -96,6 +97,9 @@ class Coordinator:
         program_calls.add_handler(self._on_call)
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s, self.calls)
         self._norms: NormRatios | None = None
+        self._shares_norms = False
+        self._shared_pass = 0
+        self._has_explained_norms = False
         self._choice = Choice()
         self._times = Collator[IterationTimes](cluster.leaders)
         self._kind: Kind = "exact"  # of the current iteration
@@ -194,10 +198,31 @@ class Coordinator:
         """Returns the factor by which the norm of these gradients would be smaller under DDP."""
         return self._norms.read(parameters, gradients) if self._norms else 1.0
 
+    def wait_norm_shared(self, norm: Tensor, gradients: Iterable[Tensor]) -> None:
+        """Makes the first clipping after a pass return one `norm` on all ranks, if it matters."""
+        is_first = self._shared_pass != self.total_passes
+        if not is_first or self.is_in_step or not self.has_gradient_among(gradients):
+            return
+        self._shared_pass = self.total_passes
+        if not self._shares_norms and self._choice.state is not State.FIXED:
+            self._optimizers.norm_reads.begin()
+        # A GradScaler reads a tensor too, and its overflows are shared already.
+        elif self.background and self.timer and not self.has_scaler:
+            if not self._has_explained_norms:
+                self._has_explained_norms = True
+                self._say(WAITS_FOR_NORMS)
+            grid = self._reductions[0].grid
+            step_s = self.background.averager.counters.step_s
+            own = norm.item()
+            self.monitor.account.add_collective()
+            with self.timer.spending("collectives_s"):
+                norm.fill_(wait_common_norm(self.cluster, grid, own, self.total_passes, step_s))
+
     # Passes and steps
 
     def begin_forward(self, reduction: Reduction) -> None:
         """Starts the clocks and the recording, at the first forward pass with gradients."""
+        self._optimizers.norm_reads.end()
         if self.timer is not None:
             if self._is_timer_outdated:
                 self._is_timer_outdated = False
@@ -311,6 +336,7 @@ class Coordinator:
                 self.background.share_buffers(statuses)
         if self.background and any(status.is_link_faster for status in statuses.values()):
             self._wait_link_measured(reduction)
+        self._shares_norms |= any(status.reads_norm for status in statuses.values())
         if self._norms:
             self._norms.compare(statuses)
         if self.gradients:

@@ -169,7 +169,11 @@ def _scale_norms() -> None:
                 return coordinator.read_norm_ratio(parameters, tensors)
         return 1.0
 
-    scale_returned_norms(read_ratio)
+    def on_clipped(norm: Tensor, gradients: Sequence[Tensor]) -> None:
+        for coordinator in _coordinators.values():
+            coordinator.wait_norm_shared(norm, gradients)
+
+    scale_returned_norms(read_ratio, on_clipped)
 
 
 def _wait_ended_at_exit() -> None:
