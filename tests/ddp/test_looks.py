@@ -55,11 +55,17 @@ def test_an_optimizer_that_steps_once_per_epoch_does_not_make_validations_freque
 def test_listing_the_parameters_is_a_pause_only_if_it_is_rare(interval, count):
     place = Place()
     steps = range(0, 20 * interval, interval)
-    assert sum(place.is_rare(Moment(step, (step,))) for step in steps) == count
+    assert sum(place.is_rare(Moment(step, (step,)), False) for step in steps) == count
+
+
+def test_a_line_that_logs_the_gradients_before_a_step_pauses_only_once():
+    place = Place()
+    assert sum(place.is_rare(Moment(step, (step,)), True) for step in range(20, 500, 20)) == 1
 
 
 class Counter:
     is_possible = True
+    awaits_step = False
     now = Moment(100, (100,))
     count = 0
 

@@ -181,7 +181,11 @@ def test_clipping_returns_a_norm_of_the_plain_size(run, variables):
 
 @pytest.mark.parametrize(
     ("machines", "variables"),
-    [pytest.param((0, 0, 1), {}, marks=smoke), ((0, 0, 1, 1), {"IS_SHARDED": "1"})],
+    [
+        pytest.param((0, 0, 1), {}, marks=smoke),
+        (ONE_EACH, {"IN_TWO_CALLS": "1"}),
+        ((0, 0, 1, 1), {"IS_SHARDED": "1"}),
+    ],
 )
 def test_all_ranks_skip_the_step_in_which_one_has_a_bad_batch(run, machines, variables):
     for rank in run("skips_bad_batches", machines=machines, **variables):

@@ -495,8 +495,14 @@ def skips_bad_batches():
         optimizer.zero_grad()
         loss = loss_of(model) * factors.get(step, 1.0)
         loss.backward()
-        norm = clip_grad_norm_(model.parameters(), 1.0)
-        if not (norm.full_tensor() if is_sharded else norm) < 20:
+        if "IN_TWO_CALLS" in os.environ:  # as Accelerate does, and after another norm
+            gradients = [each.grad for each in model.parameters()]
+            nn.utils.get_total_norm(gradients[:1])
+            norm = nn.utils.get_total_norm(gradients)
+            nn.utils.clip_grads_with_norm_(model.parameters(), 1.0, norm)
+        else:
+            norm = clip_grad_norm_(model.parameters(), 1.0)
+        if step > 5 and not (norm.full_tensor() if is_sharded else norm) < 20:
             skipped.append(step)
             continue
         optimizer.step()

@@ -197,7 +197,7 @@ class Status(NamedTuple):
     """The program's collectives on the default process group since averaging last began."""
     projections: Sequence[Projection] = ()
     reads_norm: bool = False
-    """Whether the program may decide by the result of `clip_grad_norm_` (norm_decisions.py)."""
+    """Whether the program may decide by the gradient's norm (norm_decisions.py)."""
     position: Position | None = None
     """Where a rank has made no progress for some time. Any rank may send that."""
 
@@ -281,6 +281,17 @@ class Lockstep:
             if self._peers.rank in self._queues or status.event == "end" or status.problem:
                 self._publish(status)
             self._pending += 1
+
+    def wait_caught_up(self) -> None:
+        """Waits until all nodes have reached this rank's point. The next one raises any failure."""
+
+        def is_over() -> bool:
+            is_level = all(len(queue) >= self._pending for queue in self._queues.values())
+            has_exited = any(link.has_exited for link in self._peers.links().values())
+            return is_level or has_exited or bool(self.failure)
+
+        with self._changed:
+            self._changed.wait_for(is_over, self.wait_timeout_s)
 
     def wait_compared(self, lead: int, timeout_s: float | None = None) -> list[dict[int, Status]]:
         """Waits until this rank is ahead by at most `lead` statuses. Raises PeerError.

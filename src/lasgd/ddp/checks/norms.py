@@ -112,40 +112,32 @@ def _join_small(vectors: Sequence[Tensor]) -> list[Tensor]:
     return joined
 
 
-def scale_returned_norms(
-    read_ratio: Callable[[int, Sequence[Tensor]], float],
-    on_clipped: Callable[[Tensor, Sequence[Tensor]], None],
-) -> None:
-    """Multiplies what `clip_grad_norm_` and `get_total_norm` return by a ratio.
+def scale_returned_norms(adjust: Callable[[Tensor, int, Sequence[Tensor]], float]) -> None:
+    """Lets `adjust` change what `clip_grad_norm_` and `get_total_norm` return, in place.
 
-    `read_ratio` receives the number of parameters, and the tensors whose norm was taken.
-    The clipping itself keeps using the local norm, as the update rule expects.
-    `on_clipped` receives the result of `clip_grad_norm_`, which it may change, and the gradients.
+    It receives the norm, the number of parameters, and the tensors whose norm was taken. It returns
+    its factor, with which the clipping keeps using the local norm, as the update rule expects.
     """
     latest_ratio = 1.0  # of `get_total_norm`
 
-    def scale_after_clipping(clip: Callable) -> Callable:
-        def clip_and_scale(parameters: Any, max_norm: Any, total_norm: Tensor, *args: Any) -> None:
-            gradients = [each.grad for each in parameters if each.grad is not None]
-            ratio = 1.0 if torch.compiler.is_compiling() else read_ratio(len(parameters), gradients)
-            clip(parameters, max_norm, total_norm, *args)
-            if ratio != 1:
-                local_tensor(total_norm).mul_(ratio)
+    def scale_and_clip(clip: Callable) -> Callable:
+        def clip_by_total_norm(
+            parameters: Any, max_norm: Any, total_norm: Tensor, *args: Any
+        ) -> None:
             if not torch.compiler.is_compiling():
-                on_clipped(local_tensor(total_norm), gradients)
+                gradients = [each.grad for each in parameters if each.grad is not None]
+                max_norm = max_norm * adjust(local_tensor(total_norm), len(parameters), gradients)
+            clip(parameters, max_norm, total_norm, *args)
 
-        return clip_and_scale
+        return clip_by_total_norm
 
     def scale_result(get_norm: Callable) -> Callable:
         def get_total_norm(tensors: Any, *args: Any, **kwargs: Any) -> Tensor:
             nonlocal latest_ratio
             tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
             norm = get_norm(tensors, *args, **kwargs)
-            if torch.compiler.is_compiling():
-                return norm
-            latest_ratio = read_ratio(len(tensors), tensors)
-            if latest_ratio != 1:
-                local_tensor(norm).mul_(latest_ratio)
+            if not torch.compiler.is_compiling():
+                latest_ratio = adjust(local_tensor(norm), len(tensors), tensors)
             return norm
 
         return get_total_norm
@@ -158,7 +150,7 @@ def scale_returned_norms(
         return clip_grads_with_norm_
 
     # The program may have imported `clip_grad_norm_` by name, so its second half is replaced.
-    replace(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", scale_after_clipping)
+    replace(torch.nn.utils.clip_grad, "_clip_grads_with_norm_", scale_and_clip)
     replace(torch.nn.utils, "get_total_norm", scale_result)
     replace(torch.nn.utils, "clip_grads_with_norm_", clip_by_local_norm)
 

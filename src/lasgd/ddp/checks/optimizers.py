@@ -155,6 +155,11 @@ class OptimizerWatch:
             record.steps += 1
             self._on_step(record.steps)
 
+    @property
+    def awaits_step(self) -> bool:
+        """Whether the latest pass has had no step yet."""
+        return self.passes != self._stepped_pass
+
     def count_steps(self, optimizer: Optimizer) -> int:
         """Returns the steps that an optimizer of the wrappers has taken."""
         return self._record(optimizer).steps

@@ -28,7 +28,7 @@ from lasgd.ddp.checks.lockstep import (
     Lockstep,
     Status,
 )
-from lasgd.ddp.checks.norm_decisions import WAITS_FOR_NORMS, wait_common_norm
+from lasgd.ddp.checks.norm_decisions import WAITS_FOR_NORMS, NormExchange
 from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.checks.unaveraged import sampled_checksum
@@ -97,8 +97,7 @@ class Coordinator:
         program_calls.add_handler(self._on_call)
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s, self.calls)
         self._norms: NormRatios | None = None
-        self._shares_norms = False
-        self._shared_pass = 0
+        self._exchange = NormExchange(cluster, self._lockstep)
         self._has_explained_norms = False
         self._choice = Choice()
         self._times = Collator[IterationTimes](cluster.leaders)
@@ -198,16 +197,15 @@ class Coordinator:
         """Returns the factor by which the norm of these gradients would be smaller under DDP."""
         return self._norms.read(parameters, gradients) if self._norms else 1.0
 
-    def wait_norm_shared(self, norm: Tensor, gradients: Iterable[Tensor]) -> None:
-        """Makes the first clipping after a pass return one `norm` on all ranks, if it matters."""
-        is_first = self._shared_pass != self.total_passes
-        if not is_first or self.is_in_step or not self.has_gradient_among(gradients):
-            return
-        self._shared_pass = self.total_passes
-        if not self._shares_norms and self._choice.state is not State.FIXED:
-            self._optimizers.norm_reads.begin()
+    def wait_norm_adjusted(self, norm: Tensor, count: int, gradients: Iterable[Tensor]) -> float:
+        """Gives the `norm` of `count` parameters DDP's size, and returns the factor."""
+        ratio = self.read_norm_ratio(count, gradients)
+        if ratio != 1:
+            norm.mul_(ratio)
         # A GradScaler reads a tensor too, and its overflows are shared already.
-        elif self.background and self.timer and not self.has_scaler:
+        if self.is_in_step or self.has_scaler or self._choice.state is State.FIXED:
+            return ratio
+        if self._exchange.add_norm(self.total_passes) and self.background and self.timer:
             if not self._has_explained_norms:
                 self._has_explained_norms = True
                 self._say(WAITS_FOR_NORMS)
@@ -216,7 +214,13 @@ class Coordinator:
             own = norm.item()
             self.monitor.account.add_collective()
             with self.timer.spending("collectives_s"):
-                norm.fill_(wait_common_norm(self.cluster, grid, own, self.total_passes, step_s))
+                common = self._exchange.wait_common(own, grid, step_s)
+            norm.fill_(common)
+            # The shards of a model must be clipped alike, but each has a part of the norm.
+            if own and not grid:
+                ratio *= common / own
+        self._optimizers.norm_reads.begin(self.total_passes)
+        return ratio
 
     # Passes and steps
 
@@ -336,7 +340,7 @@ class Coordinator:
                 self.background.share_buffers(statuses)
         if self.background and any(status.is_link_faster for status in statuses.values()):
             self._wait_link_measured(reduction)
-        self._shares_norms |= any(status.reads_norm for status in statuses.values())
+        self._exchange.is_needed = any(status.reads_norm for status in statuses.values())
         if self._norms:
             self._norms.compare(statuses)
         if self.gradients:

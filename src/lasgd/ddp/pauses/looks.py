@@ -65,6 +65,11 @@ class Pauser(Protocol):
         """How far the training has come."""
         ...
 
+    @property
+    def awaits_step(self) -> bool:
+        """Whether the latest pass has had no step yet."""
+        ...
+
     def wait_mean(self, is_shared: bool) -> None:
         """Gives the model the mean, unless it has it."""
 
@@ -88,13 +93,14 @@ class Place:
             self._consecutive.append(max(now.steps))
         return max(now.steps) - self._consecutive[0] > WINDOW_STEPS
 
-    def is_rare(self, now: Moment) -> bool:
+    def is_rare(self, now: Moment, awaits_step: bool) -> bool:
         """Records a look that may not read any weights, and returns whether it begins a pause."""
         previous, self._latest = self._latest, now
         if previous is None:
             return max(now.steps) > KNOWN_STEPS
         gaps = map(operator.sub, now.steps, previous.steps, strict=True)
-        return max(gaps) > MAX_AVERAGE_INTERVAL
+        # Before a step, programs walk over the gradients, as when they log their norms.
+        return max(gaps) > MAX_AVERAGE_INTERVAL and not awaits_step
 
 
 class Looks:
@@ -152,7 +158,11 @@ class Looks:
             return
         now = self._pauser.now
         place = self._places.setdefault(hash_stack(), Place())
-        if place.is_rare(now) if look is Look.PARAMETERS else place.is_pause(now):
+        if look is Look.PARAMETERS:
+            is_pause = place.is_rare(now, self._pauser.awaits_step)
+        else:
+            is_pause = place.is_pause(now)
+        if is_pause:
             self._pauser.wait_mean(is_shared=look is Look.SHARED)
 
 

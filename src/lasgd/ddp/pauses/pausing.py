@@ -106,6 +106,11 @@ class Pauses:
             self.board.position, tuple(map(operator.sub, steps, self._first_steps, strict=True))
         )
 
+    @property
+    def awaits_step(self) -> bool:
+        """Whether the latest pass has had no step yet."""
+        return self._watch.awaits_step
+
     def _find_copies(self) -> dict[Tensor, Mapping[int, Tensor]]:
         """Returns for each averaged tensor where the model keeps the mean of each source."""
         if not self._averager.is_member:

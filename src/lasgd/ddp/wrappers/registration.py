@@ -163,17 +163,13 @@ def _wait_coordinator(handshake: Handshake) -> Coordinator | None:
 
 @functools.cache
 def _scale_norms() -> None:
-    def read_ratio(parameters: int, tensors: Sequence[Tensor]) -> float:
+    def adjust(norm: Tensor, parameters: int, tensors: Sequence[Tensor]) -> float:
         for coordinator in _coordinators.values():
             if coordinator.has_gradient_among(tensors):
-                return coordinator.read_norm_ratio(parameters, tensors)
+                return coordinator.wait_norm_adjusted(norm, parameters, tensors)
         return 1.0
 
-    def on_clipped(norm: Tensor, gradients: Sequence[Tensor]) -> None:
-        for coordinator in _coordinators.values():
-            coordinator.wait_norm_shared(norm, gradients)
-
-    scale_returned_norms(read_ratio, on_clipped)
+    scale_returned_norms(adjust)
 
 
 def _wait_ended_at_exit() -> None:
