@@ -102,6 +102,7 @@ def watched():
         lambda model: model.state_dict(),
         lambda model: list(model.parameters()),
         lambda model: list(model.modules()),
+        lambda model: list(model.named_modules()),
         lambda model: model.apply(id),
         lambda model: torch.no_grad()(model.__call__)(torch.ones(2)),
         lambda model: torch.no_grad()(model.blocks[0].__call__)(torch.ones(2)),
@@ -120,6 +121,12 @@ def test_training_other_models_and_other_threads_do_not_look(watched):
     thread = threading.Thread(target=model.state_dict)
     thread.start()
     thread.join()
+    assert counter.count == 0
+
+
+def test_listing_the_buffers_is_no_look_since_ddp_does_that_in_its_forward_pass(watched):
+    model, counter = watched
+    list(model.named_buffers())
     assert counter.count == 0
 
 

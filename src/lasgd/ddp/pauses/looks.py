@@ -195,7 +195,7 @@ def _replace_methods() -> None:
     """Replaces methods of the class, because a copy or a pickle must not refer to lasgd."""
     for name in ("state_dict", "__getstate__", "_apply"):
         replace(nn.Module, name, functools.partial(_looking, Look.ALONE))
-    for name in ("named_parameters", "apply"):
+    for name in ("named_parameters", "modules", "apply"):
         replace(nn.Module, name, functools.partial(_looking, Look.PARAMETERS))
     replace(nn.Module, "named_modules", _walking)
     replace(nn.Module, "train", _train_or_look)
@@ -227,9 +227,9 @@ def _walking(original: Callable) -> Callable:
     begin_walk = _looking(Look.PARAMETERS, original)
 
     @functools.wraps(original)
-    def named_modules(self: nn.Module, memo: Any = None, *args: Any, **kwargs: Any) -> Any:
-        # The calls for the children have a `memo`, and a large model has thousands of them.
-        return (begin_walk if memo is None else original)(self, memo, *args, **kwargs)
+    def named_modules(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        # PyTorch's own calls have arguments: those for the children, and those that list buffers.
+        return original(self, *args, **kwargs) if args or kwargs else begin_walk(self)
 
     return named_modules
 
