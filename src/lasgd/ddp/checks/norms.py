@@ -117,6 +117,7 @@ def scale_returned_norms(adjust: Callable[[Tensor, int, Sequence[Tensor]], float
 
     It receives the norm, the number of parameters, and the tensors whose norm was taken. It returns
     its factor, with which the clipping keeps using the local norm, as the update rule expects.
+    A sharded model whose norms are exchanged is clipped by the machines' common norm instead.
     """
     latest_ratio = 1.0  # of `get_total_norm`
 
