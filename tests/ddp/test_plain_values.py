@@ -184,6 +184,7 @@ def test_clipping_returns_a_norm_of_the_plain_size(run, variables):
     [
         pytest.param((0, 0, 1), {}, marks=smoke),
         (ONE_EACH, {"IN_TWO_CALLS": "1"}),
+        (ONE_EACH, {"HAS_SCALER": "1"}),
         ((0, 0, 1, 1), {"IS_SHARDED": "1"}),
     ],
 )
@@ -193,8 +194,9 @@ def test_all_ranks_skip_the_step_in_which_one_has_a_bad_batch(run, machines, var
         assert rank.result["averaged"] > 25
 
 
-def test_a_program_that_logs_its_norm_after_the_step_does_not_wait_for_it(run):
-    first, _ = run("logs_its_norm")
+@pytest.mark.parametrize("variables", [{}, {"HAS_SCALER": "1"}], ids=str)
+def test_a_program_that_logs_its_norm_after_the_step_does_not_wait_for_it(run, variables):
+    first, _ = run("logs_its_norm", **variables)
     assert first.result["averaged"] > 20
     assert "waits for the norms" not in first.output
 

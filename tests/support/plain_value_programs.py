@@ -490,11 +490,13 @@ def skips_bad_batches():
     model = shard(mlp()) if is_sharded else DistributedDataParallel(mlp())
     optimizer = torch.optim.AdamW(model.parameters(), 0.003)
     factors = {20: math.nan, 30: 1000.0} if dist.get_world_size() - 1 == RANK else {}
+    scaler = torch.GradScaler("cpu", enabled="HAS_SCALER" in os.environ)
     skipped = []
     for step in range(40):
         optimizer.zero_grad()
         loss = loss_of(model) * factors.get(step, 1.0)
-        loss.backward()
+        scaler.scale(loss).backward()
+        scaler.unscale_(optimizer)
         if "IN_TWO_CALLS" in os.environ:  # as Accelerate does, and after another norm
             gradients = [each.grad for each in model.parameters()]
             nn.utils.get_total_norm(gradients[:1])
@@ -504,9 +506,10 @@ def skips_bad_batches():
             norm = clip_grad_norm_(model.parameters(), 1.0)
         if step > 5 and not (norm.full_tensor() if is_sharded else norm) < 20:
             skipped.append(step)
-            continue
-        optimizer.step()
-        dist.all_reduce(loss.detach())
+        else:
+            scaler.step(optimizer)
+            dist.all_reduce(loss.detach())
+        scaler.update()
     return {"skipped": skipped, "averaged": lasgd.stats().get("lasgd/averaged_steps", 0)}
 
 
@@ -514,12 +517,15 @@ def logs_its_norm():
     """The norm is read after the step. With LEAVES_OUT it is before, and one rank once has none."""
     model = DistributedDataParallel(mlp())
     optimizer = torch.optim.AdamW(model.parameters(), 0.003)
+    scaler = torch.GradScaler("cpu", enabled="HAS_SCALER" in os.environ)
     for step in range(30):
         optimizer.zero_grad()
-        loss_of(model).backward()
+        scaler.scale(loss_of(model)).backward()
+        scaler.unscale_(optimizer)
         if "LEAVES_OUT" not in os.environ:
             norm = clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
+            scaler.step(optimizer)
+            scaler.update()
             norm.item()
         elif (RANK, step) != (1, 20):
             clip_grad_norm_(model.parameters(), 1.0).item()

@@ -10,12 +10,13 @@ import struct
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
-from torch import Tensor
+from torch import GradScaler, Tensor
 
-from lasgd.ddp.checks.lockstep import Lockstep
+from lasgd.ddp.checks.lockstep import Lockstep, Status
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.network.messaging.message_stream import Priority
 from lasgd.network.messaging.protocol import require
@@ -47,57 +48,94 @@ class ReadProbe:
         self.has_read = False
         """The result of the latest probe."""
         self._due = 0.0
-        self._replaced: list[str] = []
+        self._undo: ExitStack | None = None
 
     def begin(self, passes: int) -> None:
         """Watches the reads until `end`, if a probe is due after so many `passes`."""
-        if self._replaced or passes < self._due:
+        if self._undo or passes < self._due:
             return
         self._due = PROBE_GROWTH * passes
         self.has_read = False
+        self._undo = undo = ExitStack()
         # Each is inherited from a class of C++, unless another library has replaced it.
-        originals = {name: getattr(Tensor, name) for name in READS if name not in vars(Tensor)}
-        self._replaced = list(originals)
-        for name, original in originals.items():
-            setattr(Tensor, name, self._noting(original))
+        for name in set(READS).difference(vars(Tensor)):
+            setattr(Tensor, name, self._ending(getattr(Tensor, name), has_read=True))
+            undo.callback(delattr, Tensor, name)
+        # A GradScaler reads its overflows, which the machines have shared already.
+        undo.callback(setattr, GradScaler, "step", GradScaler.step)
+        GradScaler.step = self._ending(GradScaler.step, has_read=False)
 
-    def _noting(self, original: Callable) -> Callable:
+    def _ending(self, original: Callable, has_read: bool) -> Callable:
         thread = threading.get_ident()
 
-        def read(*args: Any, **kwargs: Any) -> Any:
-            if threading.get_ident() == thread:
-                self.has_read = True
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if self._undo and threading.get_ident() == thread:
+                self.has_read = has_read
                 self.end()
             return original(*args, **kwargs)
 
-        return read
+        return call
 
     def end(self) -> None:
         """Stops watching."""
-        while self._replaced:
-            delattr(Tensor, self._replaced.pop())
+        if undo := self._undo:
+            self._undo = None
+            undo.close()
 
 
 class NormExchange:
     """Exchanges the machines' norms. It is no collective, because a rank may leave one out."""
 
-    def __init__(self, cluster: Cluster, lockstep: Lockstep):
-        self.is_needed = False
-        """Whether the latest probe of any machine has found a read."""
+    def __init__(self, cluster: Cluster, lockstep: Lockstep, say: Callable[[str], None]):
         self._cluster = cluster
         self._lockstep = lockstep
+        self._say = say
+        self._probe = ReadProbe()
+        self._is_needed = False  # whether the latest probe of any machine has found a read
+        self._has_explained = False
         self._passes = 0
         self._count = 0  # of the norms since that pass
         self._misses = Counter[int]()
 
-    def add_norm(self, passes: int) -> bool:
-        """Counts a norm that follows so many `passes`, and returns whether to exchange it."""
-        self._count = self._count + 1 if passes == self._passes else 1
-        self._passes = passes
-        is_taken_by_all = self._count <= MAX_NORMS and self._misses[self._count] < MAX_MISSES
-        return self.is_needed and is_taken_by_all
+    def add_pass(self, status: Status) -> Status:
+        """Counts a pass, and returns its `status` with the result of the latest probe."""
+        self._passes += 1
+        self._count = 0
+        return status._replace(reads_norm=self._probe.has_read)
 
-    def wait_common(self, own: float, grid: Any, step_s: float) -> float:
+    def follow(self, statuses: Mapping[int, Status]) -> None:
+        """Begins or ends the exchange, by the statuses of one pass."""
+        self._is_needed = any(status.reads_norm for status in statuses.values())
+
+    def end_probe(self) -> None:
+        """Notes that the program has come to its step or its next forward pass."""
+        self._probe.end()
+
+    def wait_shared(
+        self, norm: Tensor, grid: Any, step_s: float | None, timing: AbstractContextManager
+    ) -> float:
+        """Replaces a `norm` with the machines' common one if needed, and returns the factor.
+
+        `step_s` is None while the steps are exact. A wait happens within `timing`.
+        """
+        self._count += 1
+        is_taken_by_all = self._count <= MAX_NORMS and self._misses[self._count] < MAX_MISSES
+        factor = 1.0
+        if self._is_needed and is_taken_by_all and step_s is not None:
+            if not self._has_explained:
+                self._has_explained = True
+                self._say(WAITS_FOR_NORMS)
+            own = norm.item()
+            with timing:
+                common = self._wait_common(own, grid, step_s)
+            norm.fill_(common)
+            # The shards of a model must be clipped alike, but each has a part of the norm.
+            if own and not grid:
+                factor = common / own
+        self._probe.begin(self._passes)
+        return factor
+
+    def _wait_common(self, own: float, grid: Any, step_s: float) -> float:
         """Returns the root mean square over the machines, or the `own` norm after a timeout."""
         cluster = self._cluster
         messenger = cluster.peers.messenger

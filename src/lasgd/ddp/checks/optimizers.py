@@ -26,7 +26,6 @@ from lasgd.averaging.optimizer.step_hooks import (
 )
 from lasgd.averaging.update_rule import families
 from lasgd.ddp.checks.lockstep import LEAD, CallLog, Resumed, Status
-from lasgd.ddp.checks.norm_decisions import ReadProbe
 from lasgd.ddp.checks.norms import SkipWatch
 from lasgd.ddp.checks.unaveraged import ChangeWatch
 from lasgd.errors import ConfigurationError
@@ -56,9 +55,16 @@ class OptimizerWatch:
     """Observes the steps of all optimizers that update the wrappers, through global hooks."""
 
     def __init__(
-        self, parameters: Callable[[], list[Tensor]], on_step: Callable[[int], None], calls: CallLog
+        self,
+        parameters: Callable[[], list[Tensor]],
+        before_update: Callable[[], None],
+        on_step: Callable[[int], None],
+        calls: CallLog,
     ):
-        """`on_step` receives the number of steps that the optimizer has taken."""
+        """`on_step` receives the number of steps that the optimizer has taken.
+
+        `before_update` is called when any step begins, and again after its closure.
+        """
         self.passes = 0
         self.averaged: list[Optimizer] = []
         """The optimizers that are or were averaged."""
@@ -69,8 +75,8 @@ class OptimizerWatch:
         """Whether one of the wrappers' optimizers is stepping, and not running its closure."""
         self.is_stepping = False
         """The same, but also within the closure."""
-        self.norm_reads = ReadProbe()
         self._parameters = parameters
+        self._before_update = before_update
         self._on_step = on_step
         self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
         self._rates = StepRates()
@@ -95,7 +101,6 @@ class OptimizerWatch:
 
     def close(self) -> None:
         """Removes the hooks."""
-        self.norm_reads.end()
         for hook in self._hooks:
             hook.remove()
 
@@ -117,7 +122,7 @@ class OptimizerWatch:
         return any(each.state_dict().get("_growth_tracker") == 0 for each in self._scalers)
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
-        self.norm_reads.end()
+        self._before_update()
         record = self._record(optimizer)
         size = _count_parameters(optimizer)
         if record.size != size:
@@ -140,7 +145,7 @@ class OptimizerWatch:
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         self.is_in_step = False
         loss = closure()
-        self.norm_reads.end()
+        self._before_update()
         self.is_in_step = True
         return loss
 
@@ -175,7 +180,7 @@ class OptimizerWatch:
         status = Status("pass", problem, rates, self._steps, self._has_changed, self._resumed)
         self._has_changed = False
         self._resumed = None
-        return status._replace(reads_norm=self.norm_reads.has_read)
+        return status
 
     def _watch_unstepped(self) -> None:
         for changed in self._watch.add_pass():

@@ -4,12 +4,13 @@ decision.py has the states, and this module performs their transitions. A proces
 coordinator for all its wrappers, because they share the link.
 """
 
+import contextlib
 import gc
 import sys
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from zlib import crc32
 
@@ -28,7 +29,7 @@ from lasgd.ddp.checks.lockstep import (
     Lockstep,
     Status,
 )
-from lasgd.ddp.checks.norm_decisions import WAITS_FOR_NORMS, NormExchange
+from lasgd.ddp.checks.norm_decisions import NormExchange
 from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.checks.unaveraged import sampled_checksum
@@ -97,8 +98,7 @@ class Coordinator:
         program_calls.add_handler(self._on_call)
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s, self.calls)
         self._norms: NormRatios | None = None
-        self._exchange = NormExchange(cluster, self._lockstep)
-        self._has_explained_norms = False
+        self._exchange = NormExchange(cluster, self._lockstep, self._say)
         self._choice = Choice()
         self._times = Collator[IterationTimes](cluster.leaders)
         self._kind: Kind = "exact"  # of the current iteration
@@ -111,7 +111,9 @@ class Coordinator:
         self._has_explained = False
         self._reductions: list[Reduction] = []  # the wrappers of the current training
         self.background: BackgroundAveraging | None = None
-        self._optimizers = OptimizerWatch(lambda: self._parameters, self._on_step, self.calls)
+        self._optimizers = OptimizerWatch(
+            lambda: self._parameters, self._exchange.end_probe, self._on_step, self.calls
+        )
         self._recorder: Any = None
 
     @property
@@ -202,31 +204,24 @@ class Coordinator:
         ratio = self.read_norm_ratio(count, gradients)
         if ratio != 1:
             norm.mul_(ratio)
-        # A GradScaler reads a tensor too, and its overflows are shared already.
-        if self.is_in_step or self.has_scaler or self._choice.state is State.FIXED:
+        if self.is_in_step or self._choice.state is State.FIXED:
             return ratio
-        if self._exchange.add_norm(self.total_passes) and self.background and self.timer:
-            if not self._has_explained_norms:
-                self._has_explained_norms = True
-                self._say(WAITS_FOR_NORMS)
-            grid = self._reductions[0].grid
-            step_s = self.background.averager.counters.step_s
-            own = norm.item()
-            self.monitor.account.add_collective()
-            with self.timer.spending("collectives_s"):
-                common = self._exchange.wait_common(own, grid, step_s)
-            norm.fill_(common)
-            # The shards of a model must be clipped alike, but each has a part of the norm.
-            if own and not grid:
-                ratio *= common / own
-        self._optimizers.norm_reads.begin(self.total_passes)
-        return ratio
+        step_s = self.background.averager.counters.step_s if self.background else None
+        grid = self._reductions[0].grid
+        return ratio * self._exchange.wait_shared(norm, grid, step_s, self._timing_collective())
+
+    @contextlib.contextmanager
+    def _timing_collective(self) -> Iterator[None]:
+        assert self.timer is not None
+        self.monitor.account.add_collective()
+        with self.timer.spending("collectives_s"):
+            yield
 
     # Passes and steps
 
     def begin_forward(self, reduction: Reduction) -> None:
         """Starts the clocks and the recording, at the first forward pass with gradients."""
-        self._optimizers.norm_reads.end()
+        self._exchange.end_probe()
         if self.timer is not None:
             if self._is_timer_outdated:
                 self._is_timer_outdated = False
@@ -302,7 +297,7 @@ class Coordinator:
             self._say(BYPASSED)
 
     def _status(self, times: list[IterationTimes], reduction: Reduction) -> Status:
-        status = self._optimizers.pop_status()._replace(times=times)
+        status = self._exchange.add_pass(self._optimizers.pop_status())._replace(times=times)
         if reduction.mode == "exact":
             status = status._replace(resumed=None)
         if self.gradients:
@@ -340,7 +335,7 @@ class Coordinator:
                 self.background.share_buffers(statuses)
         if self.background and any(status.is_link_faster for status in statuses.values()):
             self._wait_link_measured(reduction)
-        self._exchange.is_needed = any(status.reads_norm for status in statuses.values())
+        self._exchange.follow(statuses)
         if self._norms:
             self._norms.compare(statuses)
         if self.gradients:
@@ -537,6 +532,7 @@ class Coordinator:
 
         Raises PeerError.
         """
+        self._exchange.end_probe()
         self._optimizers.close()
         program_calls.remove_handler(self._on_call)
         if self._recorder:
