@@ -131,6 +131,23 @@ def test_a_pause_keeps_a_load_into_weights_that_are_clamped_in_every_step(run):
     assert loaded == best > 1.1 * trained
 
 
+@pytest.mark.parametrize(
+    ("machines", "variables"),
+    [
+        pytest.param((0, 0, 1), {}, marks=smoke),
+        (ONE_EACH, {"LASGD_WIRE": "sparse"}),
+        (TWO_EACH, {"WRAPPER": "fsdp"}),
+    ],
+    ids=str,
+)
+def test_the_mean_meets_the_mask_and_the_clamp_of_every_step(run, machines, variables):
+    ranks = run("masks_and_clamps", machines, **variables)
+    earlier, later = common(ranks, "losses")
+    assert common(ranks, "meets both")
+    assert later < earlier
+    assert ranks[0].result["averaged"] > 60
+
+
 def test_a_program_that_reads_its_weights_now_and_then_gets_the_mean_each_time(run):
     assert len(set(common(run("reads_through_its_modules"), "seen"))) == 6
 

@@ -26,6 +26,7 @@ import lasgd
 from ddp_programs import RANK, Training, batch, mlp
 from lasgd.ddp.pauses import agreement
 from lasgd.network.rendezvous.broadcast import digest
+from lasgd.system.torch_distributed import local_tensor
 from sharded_programs import import_deepspeed, loss_of, shard, zero_config, zero_engine
 
 WRAPPER = os.environ.get("WRAPPER", "ddp")
@@ -241,6 +242,20 @@ def loads_into_clamped_weights():
     losses = [program.evaluate(), program.train(60, clamp).evaluate()]
     program.train(10, clamp).module.load_state_dict(best)
     return {"losses": [*losses, program.evaluate()]}
+
+
+def masks_and_clamps():
+    program = Program()
+    masked, clamped = (local_tensor(program.module[index].weight.data) for index in (0, 2))
+    mask = torch.rand(masked.shape, generator=torch.Generator().manual_seed(0)) < 0.5
+
+    def constrain():
+        masked.mul_(mask)
+        clamped.clamp_(-0.05, 0.05)
+
+    losses = [program.train(40, constrain).evaluate(), program.train(40, constrain).evaluate()]
+    meets_both = torch.equal(masked != 0, mask) and bool(clamped.abs().max() <= 0.05)
+    return {"losses": losses, "meets both": meets_both, **counts()}
 
 
 def reads_through_its_modules():

@@ -5,12 +5,13 @@
 The rank's contribution x + r stays as it is, so the next merge gives its own progress back.
 """
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 
 import torch
 from torch import Tensor
 
 from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.tensors.flat_layout import ModelFragment
 
 
 def hand_over_rest(replica: Replica) -> None:
@@ -27,11 +28,15 @@ def hand_over_rest(replica: Replica) -> None:
 
 
 @torch.no_grad()
-def take_mean(replica: Replica, overwritten: Container[Tensor] = frozenset()) -> None:
+def take_mean(
+    replica: Replica,
+    overwritten: Container[Tensor] = frozenset(),
+    adjust: Callable[[ModelFragment], None] = lambda _: None,
+) -> None:
     """Sets the model to the latest mean, except for tensors with a write that it still lacks.
 
     It borrows the send buffer, so the rounds must rest. The `overwritten` tensors hold no progress
-    of this rank, so they get nothing back.
+    of this rank, so they get nothing back. `adjust` may change a fragment once it has the mean.
     """
     replica.merge(waits=True)
     store = replica.store
@@ -46,6 +51,7 @@ def take_mean(replica: Replica, overwritten: Container[Tensor] = frozenset()) ->
             entry.read_model(replica.counters.local_steps)  # the send buffer gets z = x + r
             entry.replace(store.latest_mean_of(views.fragment))
             views.write_model(replace=True, skips=kept.__contains__)
+            adjust(views.fragment)
             entry.move("apply")
             fences.after_training_access()
 

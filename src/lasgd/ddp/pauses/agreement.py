@@ -17,13 +17,13 @@ Any rank may pause alone, so the `Board` has a thread for these messages outside
 """
 
 import math
-import struct
 import threading
 import time
 from collections.abc import Collection, Iterable, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 import torch
 from torch import Tensor
@@ -37,14 +37,13 @@ from lasgd.averaging.tensors.flat_layout import ModelFragment
 from lasgd.ddp.pauses.statistics import RunningStatistics
 from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.errors import PeerError
-from lasgd.network.messaging.protocol import require
+from lasgd.network.messaging.protocol import Count, require
 from lasgd.network.transport.peers import Peers, as_bytes
 from lasgd.system.timeouts import THREAD_TIMEOUT_S
 
 TICK_S = 0.25
 LEAVE_WAIT_S = 2.0
 """How long a source that leaves waits for its clients to leave too, or to take its mean."""
-_HEAD = struct.Struct("<BQQ")  # the kind, a position or a piece, and the number of written slots
 
 
 class _Kind(IntEnum):
@@ -55,13 +54,27 @@ class _Kind(IntEnum):
     LEFT = 4
 
 
+class Extras(NamedTuple):
+    """What a model has besides its averaged weights. The ranks that pause offer theirs."""
+
+    statistics: bytes = b""  # see statistics.py
+    outlines: bytes = b""  # see outlines.py
+
+
+NO_EXTRAS = Extras()
+
+
 class HeldMean(NamedTuple):
     """The description of the mean that a source holds."""
 
     position: int = 0
     written: Sequence[int] = ()
     """The slots with a write of the program that the mean does not have yet."""
-    statistics: bytes = b""
+    extras: Extras = NO_EXTRAS
+
+
+_Message = tuple[_Kind, Count, list[int], Extras]
+"""The number is a position, or the index of a piece. The list has the written slots."""
 
 
 class Board:
@@ -90,7 +103,7 @@ class Board:
         self._paused_at = 0
         self._wanted: set[int] = set()  # the positions whose mean is not held yet
         self._unreported: set[int] = set()  # those of which the sources await PASSED
-        self._offers: dict[int, bytes] = {}  # the statistics of this rank or a client
+        self._offers: dict[int, Extras] = {}  # of this rank or a client
         self._means = dict.fromkeys(sources, HeldMean())
         self._passed: dict[int, float] = {rank: 0 for rank in clients if rank != peers.rank}
         self._served: dict[int, int] = {}  # the position of the mean that each client has taken
@@ -109,12 +122,12 @@ class Board:
             self._report_passed()
             self._changed.notify_all()
 
-    def announce(self, statistics: bytes) -> None:
-        """Tells all ranks that this one pauses, with its running `statistics`."""
+    def announce(self, extras: Extras) -> None:
+        """Tells all ranks that this one pauses."""
         with self._changed:
             self._paused_at = self.position
             for rank in range(self._peers.world_size):
-                offer = statistics if rank == self.sources[0] else b""
+                offer = extras if rank == self.sources[0] else NO_EXTRAS
                 if rank == self._peers.rank:
                     self._add_pause(self.position, offer)
                 else:
@@ -193,12 +206,12 @@ class Board:
 
     # The communicator
 
-    def read_status(self) -> tuple[int, int, bytes]:
-        """Returns the first position that wants a mean, the position reached, and statistics."""
+    def read_status(self) -> tuple[int, int, Extras]:
+        """Returns the first position that wants a mean, the position reached, and the offer."""
         with self._changed:
             self._changed.notify_all()  # a rank that pauses merges after every round
             wanted = min(self._wanted, default=0)
-            return wanted, self._reached, self._offers.get(wanted, b"")
+            return wanted, self._reached, self._offers.get(wanted, NO_EXTRAS)
 
     @property
     def has_reached_pause(self) -> bool:
@@ -210,9 +223,7 @@ class Board:
         """Offers a `mean`, and blocks for as long as this rank or a client may still take it."""
         with self._changed:
             self._add_mean(self._peers.rank, mean)
-            slots = struct.pack(f"<{len(mean.written)}Q", *mean.written)
-            content = slots + mean.statistics
-            self._send(self._passed, _Kind.HOLDS, mean.position, content, len(mean.written))
+            self._send(self._passed, _Kind.HOLDS, mean.position, mean.extras, mean.written)
             self._changed.notify_all()
             self._changed.wait_for(
                 lambda: (
@@ -241,24 +252,22 @@ class Board:
                 if message is not None and message.size:
                     self._receive(self._ranks[message.source], bytes(message))
                 failure = self._averager.lifecycle.failure
-            except (PeerError, struct.error) as error:
+            except (PeerError, msgspec.DecodeError) as error:
                 failure = error
             if failure and not self.failure:
                 self.failure = f"averaging has stopped ({failure})"
                 self._send(self._neighbors, _Kind.LEFT)
 
     def _receive(self, rank: int, payload: bytes) -> None:
-        kind, number, slots = _HEAD.unpack_from(payload)
-        content = payload[_HEAD.size :]
+        kind, number, written, extras = msgspec.msgpack.decode(payload, type=_Message)
         if kind == _Kind.ASKS:
             require(number < len(self._pieces), f"rank {rank}", "its request", "no such piece")
             self._send_piece(rank, number)
         with self._changed:
             if kind == _Kind.PAUSES:
-                self._add_pause(number, content)
+                self._add_pause(number, extras)
             elif kind == _Kind.HOLDS and rank in self._means:
-                written = struct.unpack_from(f"<{slots}Q", content)
-                self._add_mean(rank, HeldMean(number, written, content[8 * slots :]))
+                self._add_mean(rank, HeldMean(number, written, extras))
             elif kind == _Kind.ASKS and number == len(self._pieces) - 1:
                 self._served[rank] = self._means[self._peers.rank].position
             elif kind == _Kind.PASSED and rank in self._passed:
@@ -277,11 +286,11 @@ class Board:
 
     # Under the lock
 
-    def _add_pause(self, position: int, statistics: bytes) -> None:
+    def _add_pause(self, position: int, extras: Extras) -> None:
         if position > self._means[self._first_source].position:
             self._wanted.add(position)
-            if statistics:
-                self._offers.setdefault(position, statistics)
+            if any(extras):
+                self._offers.setdefault(position, extras)
         self._unreported.add(position)
         self._report_passed()
         if self.has_reached_pause:
@@ -311,16 +320,21 @@ class Board:
             self._send(self.sources, _Kind.PASSED, self.position)
 
     def _send(
-        self, ranks: Iterable[int], kind: _Kind, number: int = 0, rest: bytes = b"", slots: int = 0
+        self,
+        ranks: Iterable[int],
+        kind: _Kind,
+        number: int = 0,
+        extras: Extras = NO_EXTRAS,
+        written: Sequence[int] = (),
     ) -> None:
-        payload = _HEAD.pack(kind, number, slots) + rest
+        payload = msgspec.msgpack.encode((kind, number, written, extras))
         for rank in ranks:
             if rank != self._peers.rank:
                 name = self._peers.contacts[rank].name
                 self._peers.messenger.send(name, self._peers.channel, "", payload)
 
 
-WANTED, REACHED, HAS_STATISTICS = range(OWNER_COLUMN, OWNER_COLUMN + 3)
+WANTED, REACHED, HAS_STATISTICS, OUTLINE_BYTES = range(OWNER_COLUMN, OWNER_COLUMN + 4)
 """The columns of the header that carry `Board.read_status`."""
 
 IDLE_S = 10.0
@@ -331,7 +345,7 @@ IDLE_STEPS = 4
 class PausingRunState(RunState):
     """Counts the rounds of a pause."""
 
-    __slots__ = ("_counted", "_target", "completed", "offering")
+    __slots__ = ("_counted", "_target", "completed", "offering", "outlining")
 
     def __init__(self, *arguments: Any, **options: Any):
         super().__init__(*arguments, **options)
@@ -339,6 +353,8 @@ class PausingRunState(RunState):
         """The position whose cycle has ended with the latest round, or 0."""
         self.offering: list[int] = []
         """The members that have running statistics of that position."""
+        self.outlining: tuple[int, int] | None = None
+        """The first member that has outlines of that position, and their size."""
         self._target = 0
         self._counted = 0
 
@@ -356,8 +372,14 @@ class PausingRunState(RunState):
         self._target = target
         self.completed = target if self._counted >= self.round_format.controller.fragments else 0
         if self.completed:
-            offers = (table[:, WANTED] == target) & (table[:, HAS_STATISTICS] > 0)
-            self.offering = [self.members[row] for row in np.flatnonzero(offers).tolist()]
+            rows = {
+                member: row
+                for member, row in zip(self.members, table, strict=True)
+                if row[WANTED] == target
+            }
+            self.offering = [member for member, row in rows.items() if row[HAS_STATISTICS] > 0]
+            sizes = ((member, int(row[OUTLINE_BYTES])) for member, row in rows.items())
+            self.outlining = next(((member, size) for member, size in sizes if size > 0), None)
 
     def _is_urgent(self, table: np.ndarray) -> bool:
         return bool(_find_reached(table))
@@ -381,7 +403,7 @@ class PausingRounds(Rounds):
         self._board = board
         self._statistics = statistics
         self._link_share = link_share
-        self._status = 0, 0, b""
+        self._status = 0, 0, NO_EXTRAS
 
     @property
     def is_urgent(self) -> bool:
@@ -405,8 +427,8 @@ class PausingRounds(Rounds):
 
     def wait_mean(self, request: AllReduceMean) -> AllReduceResult:
         """Runs one round, with this rank's part in the pauses."""
-        wanted, reached, statistics = self._status
-        columns = wanted, reached, bool(statistics), *NO_OWNER_COLUMNS[3:]
+        wanted, reached, (statistics, outlines) = self._status
+        columns = wanted, reached, bool(statistics), len(outlines), *NO_OWNER_COLUMNS[4:]
         is_pausing = 0 < wanted <= reached
         self._link_share.lift(is_pausing)
         mean = self._wait_all_reduce(request, columns, self.timeout_s)
@@ -414,16 +436,37 @@ class PausingRounds(Rounds):
         return mean
 
     def _wait_held_mean(self) -> HeldMean:
-        group = self.reducer.group
-        offering = self._plan.offering
-        statistics = b""
-        if offering:
-            own = self._status[2] if group.rank in offering else b""
-            total = self._statistics.share(own, len(offering), group.rank == offering[0])
-            header = torch.zeros(group.world_size, 1, dtype=torch.float64, device="cpu")
-            group.wait_all_reduce(header, total, self.timeout_s)
-            statistics = total.numpy().tobytes()
+        extras = Extras(self._wait_statistics(), self._wait_outlines())
         pending = self.replica.writes.find_pending()
         slots = self.replica.layout.slots
         written = [index for index, slot in enumerate(slots) if slot.name in pending]
-        return HeldMean(self._plan.completed, written, statistics)
+        return HeldMean(self._plan.completed, written, extras)
+
+    def _wait_statistics(self) -> bytes:
+        offering = self._plan.offering
+        if not offering:
+            return b""
+        rank = self.reducer.group.rank
+        own = self._status[2].statistics if rank in offering else b""
+        share = self._statistics.share(own, len(offering), rank == offering[0])
+        return self._wait_sum(share).numpy().tobytes()
+
+    def _wait_outlines(self) -> bytes:
+        if self._plan.outlining is None:
+            return b""
+        source, size = self._plan.outlining
+        # At most one bit per element, and a short head per tensor.
+        layout = self.replica.layout
+        is_possible = size <= layout.size // 8 + 64 * len(layout.slots)
+        require(is_possible, f"rank {source}", "its header", "its outlines are too large")
+        own = self._status[2].outlines if self.reducer.group.rank == source else b""
+        # The rounds sum floats, of which float64 holds four bytes exactly.
+        words = np.frombuffer(own.ljust(size + -size % 4, b"\0"), np.uint32)
+        total = self._wait_sum(torch.from_numpy(words.astype(np.float64)))
+        return total.numpy().astype(np.uint32).tobytes()[:size]
+
+    def _wait_sum(self, values: Tensor) -> Tensor:
+        group = self.reducer.group
+        header = torch.zeros(group.world_size, 1, dtype=torch.float64, device="cpu")
+        group.wait_all_reduce(header, values, self.timeout_s)
+        return values

@@ -20,9 +20,10 @@ from lasgd.averaging.model.write_detector import WriteDetector
 from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
 from lasgd.ddp.checks.lockstep import Lockstep
 from lasgd.ddp.checks.optimizers import OptimizerWatch
-from lasgd.ddp.pauses.agreement import Board, HeldMean, PausingRounds
+from lasgd.ddp.pauses.agreement import Board, Extras, HeldMean, PausingRounds
 from lasgd.ddp.pauses.constraints import Constraints
 from lasgd.ddp.pauses.looks import Looks, Moment
+from lasgd.ddp.pauses.outlines import Outlines, read_outlines
 from lasgd.ddp.pauses.statistics import RunningStatistics
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.link_share import LinkShare
@@ -193,13 +194,12 @@ class Pauses:
         unnoticed = torch.autograd._unsafe_preserve_version_counter(tensors)
         timer = self._coordinator.timer
         with timer.waiting(), timer.spending("pauses_s"), unnoticed:
-            means = self._wait_held(hands_over=averager.is_member and not written)
+            hands_over = averager.is_member and not written
+            means = self._wait_held(hands_over, self._read_outlines(written))
             if not means:
                 return False
             with averager.pause():
-                if averager.is_member:
-                    pause.take_mean(averager.replica, {slot.tensor() for slot in written})
-                has_mean = self._wait_copied(means)
+                has_mean = self._wait_written(means, written)
             if self._copies:
                 self._copies.accept()
             self.constraints.accept()
@@ -233,12 +233,19 @@ class Pauses:
             written += changed
         return written
 
-    def _wait_held(self, hands_over: bool) -> dict[int, HeldMean]:
+    def _read_outlines(self, written: Sequence[TensorSlot]) -> bytes:
+        # ZeRO's model has weights of its own, which keep the program's writes.
+        if self._averager.is_member and self._copies:
+            return b""
+        names = set(self.constraints.names).difference(slot.name for slot in written)
+        return read_outlines(self._layout, names)
+
+    def _wait_held(self, hands_over: bool, outlines: bytes = b"") -> dict[int, HeldMean]:
         """Waits until all sources hold the mean of this position. Empty if they never will."""
         deadline_s = time.perf_counter() + self._lockstep.wait_timeout_s
         if hands_over:
             self._hand_over()
-        self.board.announce(self._statistics.read())
+        self.board.announce(Extras(self._statistics.read(), outlines))
         while (means := self.board.wait_means()) is None:
             problem = self._lockstep.failure or self.board.failure
             if time.perf_counter() > deadline_s:
@@ -254,13 +261,21 @@ class Pauses:
         with self._averager.pause():
             pause.hand_over_rest(self._averager.replica)
 
-    def _wait_copied(self, means: Mapping[int, HeldMean]) -> bool:
-        """Writes the sources' means to the model's copies and statistics."""
-        self._statistics.write(means[self.board.sources[0]].statistics)
+    def _wait_written(self, means: Mapping[int, HeldMean], written: Sequence[TensorSlot]) -> bool:
+        """Writes the sources' means to the model, its copies and its statistics."""
+        averager = self._averager
+        first = means[self.board.sources[0]]
+        self._statistics.write(first.extras.statistics)
         copies = self._find_copies()
         try:
+            outlines = Outlines(self._layout, first.extras.outlines, skipped=first.written)
+            if averager.is_member:
+                overwritten = {slot.tensor() for slot in written}
+                pause.take_mean(averager.replica, overwritten, outlines.apply)
             for source, mean in means.items() if copies else ():
                 self._wait_source(source, mean, copies)
+            for piece in () if averager.is_member else self._pieces:
+                outlines.apply(piece)
         except PeerError as error:
             self._report(str(error))
             return False

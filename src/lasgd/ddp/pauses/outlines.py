@@ -1,0 +1,73 @@
+"""Makes the mean meet the masks and clamps that a program applies after every step.
+
+The rounds average weights that were copied before such a write, and compress them. So a mean has
+small values in place of zeros, and may exceed a bound. One rank that pauses therefore sends an
+*outline* of each such tensor: its range and its zeros, at one bit per element.
+"""
+
+import math
+from collections.abc import Container
+
+import msgspec
+import numpy as np
+import torch
+from torch import Tensor
+
+from lasgd.averaging.tensors.flat_layout import FlatLayout, ModelFragment
+from lasgd.network.messaging.protocol import malformed, require
+
+SENDER = "a rank that pauses"
+WHAT = "its masks and bounds"
+
+
+class _Outline(msgspec.Struct, array_like=True):
+    lowest: float
+    highest: float
+    zeros: bytes  # empty if there are none
+
+
+def read_outlines(layout: FlatLayout, names: Container[str]) -> bytes:
+    """Returns the outlines of the named tensors, or nothing. It synchronizes a GPU."""
+    outlines = {}
+    for index, slot in enumerate(layout.slots):
+        if slot.name not in names or not slot.shape.numel():
+            continue
+        values = slot.values().detach()
+        bounds = torch.stack(values.aminmax())
+        if bounds.isfinite().all():
+            is_zero = (values == 0).cpu().numpy()
+            zeros = np.packbits(is_zero).tobytes() if is_zero.any() else b""
+            outlines[index] = _Outline(*bounds.tolist(), zeros=zeros)
+    return msgspec.msgpack.encode(outlines) if outlines else b""
+
+
+class Outlines:
+    """Applies a result of `read_outlines`, which may be another rank's."""
+
+    def __init__(self, layout: FlatLayout, content: bytes, skipped: Container[int]):
+        """The slots with the `skipped` indices are left as they are. Raises PeerError."""
+        try:
+            found = msgspec.msgpack.decode(content, type=dict[int, _Outline]) if content else {}
+        except msgspec.DecodeError as error:
+            raise malformed(SENDER, WHAT, str(error)) from None
+        self._outlines: dict[str, _Outline] = {}
+        for index, slot in enumerate(layout.slots):
+            if index in found and index not in skipped:
+                self._outlines[slot.name] = outline = found[index]
+                fits = len(outline.zeros) in (0, math.ceil(slot.shape.numel() / 8))
+                require(fits, SENDER, WHAT, f"{slot.name} has another size")
+
+    def apply(self, fragment: ModelFragment) -> None:
+        """Gives a fragment of the model the ranges and the zeros."""
+        for rows in fragment.rows:
+            if outline := self._outlines.get(rows.slot.name):
+                values = rows.live().clamp_(outline.lowest, outline.highest)
+                if outline.zeros:
+                    zeros = _unpack(outline.zeros, rows.begin - rows.slot.begin, values.numel())
+                    values.masked_fill_(zeros.view(rows.shape).to(values.device), 0)
+
+
+def _unpack(bits: bytes, first: int, count: int) -> Tensor:
+    offset, skipped = divmod(first, 8)
+    unpacked = np.unpackbits(np.frombuffer(bits, np.uint8, offset=offset), count=skipped + count)
+    return torch.from_numpy(unpacked[skipped:]).bool()
