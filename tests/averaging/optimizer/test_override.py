@@ -168,6 +168,33 @@ def test_a_written_parameter_takes_full_steps_alone_or_else_with_its_group(kind,
     assert optimizer.param_groups[0]["params"] == list(named.values())
 
 
+def test_a_group_has_no_outer_momentum_while_its_rate_is_zero():
+    weight, optimizer = made(torch.optim.AdamW, lr=0.1)
+    override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    momenta = []
+    for rate in (0.1, 0, 0.1):
+        optimizer.param_groups[0]["lr"] = rate
+        stepped(weight, optimizer)
+        momenta.append(override.outer_momentum_of(weight))
+    assert momenta == [0.75, 0, 0.75]
+
+
+def test_moments_are_fitted_once_although_the_groups_have_changed():
+    weights = [torch.nn.Parameter(torch.ones(2)) for _ in range(2)]
+    optimizer = torch.optim.AdamW([{"params": [each]} for each in weights])
+    override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    for weight in weights:
+        weight.grad = torch.ones(2)
+    optimizer.step()
+    del optimizer.param_groups[0]
+    override.fit_moments()
+    optimizer.step()
+    moment = optimizer.state[weights[1]]["exp_avg"]
+    assert moment.tolist() == [0.75, 0.75]
+    override.fit_moments()
+    assert moment.tolist() == [0.75 / 4, 0.75 / 4]
+
+
 def test_an_optimizer_that_sets_its_own_learning_rate_keeps_it_and_gets_no_outer_momentum():
     class Scheduled(torch.optim.SGD):
         def step(self, closure=None):

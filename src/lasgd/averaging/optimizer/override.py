@@ -93,7 +93,8 @@ class HyperparameterOverride:
             for optimizer, family in self._families.items()
             if family is families.SCHEDULE_FREE
         }
-        self._moment_factors: dict[_GroupKey, float] = {}
+        # The parameters of each group at its latest step, since the script may regroup them.
+        self._moment_factors: dict[Optimizer, list[tuple[Sequence[Tensor], float]]] = {}
         self._are_moments_fitted = False
         # Clipping does not change the steps of an optimizer that normalizes them.
         self._clipped = next(filter(self._is_proportional, optimizers), None)
@@ -215,13 +216,9 @@ class HyperparameterOverride:
     @torch.no_grad()
     def _scale_moments(self, is_fitted: bool) -> None:
         self._are_moments_fitted = is_fitted
-        for (optimizer, index), factor in self._moment_factors.items():
-            for parameter in optimizer.param_groups[index]["params"] if factor != 1 else ():
-                moment = optimizer.state.get(parameter, {}).get("exp_avg")
-                values = local_tensor(moment) if isinstance(moment, Tensor) else None
-                # A quantized moment stays as it is.
-                if type(values) is Tensor and values.is_floating_point():
-                    values.mul_(factor if is_fitted else 1 / factor)
+        for optimizer, groups in self._moment_factors.items():
+            for parameters, factor in groups:
+                _scale_first_moments(optimizer, parameters, factor if is_fitted else 1 / factor)
 
     # Before a step
 
@@ -255,6 +252,7 @@ class HyperparameterOverride:
         written = {self._ids.get(name) for name in conditions.written}
         has_exceptions = bool(written or self._local or self._gradients.probabilities)
         originals = self._originals[optimizer] = []
+        moment_factors = self._moment_factors[optimizer] = []
         # The tuple is a copy, because `_split_group` appends groups.
         for index, group in enumerate(tuple(optimizer.param_groups)):
             key = optimizer, index
@@ -264,14 +262,17 @@ class HyperparameterOverride:
             if written and not splits and not written.isdisjoint(map(id, group["params"])):
                 own = own._replace(outer_momentum=0.0)
             family = self._family_of(optimizer, group)
-            overrides, self._momenta[key] = derive_update(family, group, own)
+            overrides, momentum = derive_update(family, group, own)
+            # A rate of 0 freezes a group, as it stops the user's own momentum.
+            self._momenta[key] = 0.0 if _is_zero(group.get("lr")) else momentum
             if splits and overrides and group["params"]:
                 overrides = self._split_group(optimizer, group, own, written)
             if overrides and optimizer in self._unobserved:
                 overrides = {"lr": group["lr"]}
             values = {name: group[name] for name in overrides}
             if "betas" in overrides:
-                self._moment_factors[key] = _moment_factor(group["betas"][0], overrides["betas"][0])
+                factor = _moment_factor(group["betas"][0], overrides["betas"][0])
+                moment_factors.append((tuple(group["params"]), factor))
             group.update(overrides)
             originals.append((values, _read_rate(group)))
 
@@ -395,6 +396,10 @@ def _round_measurements(conditions: Conditions) -> Conditions:
     )
 
 
+def _is_zero(rate: Any) -> bool:
+    return not isinstance(rate, Tensor) and rate == 0  # a tensor could synchronize a GPU
+
+
 def _read_rate(group: Hyperparameters) -> _Rate:
     return group.get("lr"), getattr(group.get("lr"), "_version", 0)
 
@@ -425,6 +430,15 @@ def has_low_precision(group: Hyperparameters) -> bool:
 def _moment_factor(user_beta: float, local_beta: float) -> float:
     """Returns about the ratio of the latest gradient's weights, as a power of two to be undone."""
     return 2.0 ** round(math.log2((1 - user_beta) / (1 - local_beta)))
+
+
+def _scale_first_moments(optimizer: Optimizer, parameters: Sequence[Tensor], factor: float) -> None:
+    for parameter in parameters if factor != 1 else ():
+        moment = optimizer.state.get(parameter, {}).get("exp_avg")
+        values = local_tensor(moment) if isinstance(moment, Tensor) else None
+        # A quantized moment stays as it is.
+        if type(values) is Tensor and values.is_floating_point():
+            values.mul_(factor)
 
 
 def describe_update(family: families.Family, group: Hyperparameters, conditions: Conditions) -> str:
