@@ -231,3 +231,34 @@ def test_ranks_in_different_collectives_are_named(run, kind, message):
 
 def test_messages_and_a_slow_rank_are_no_mismatch(run):
     assert all(rank.result for rank in run("mismatched_collectives", KIND="none"))
+
+
+# Objects that the program replaces
+
+
+def test_an_optimizer_that_is_regrouped_or_initialized_again_is_averaged(run):
+    first, second = (rank.result for rank in run("rebuilds_its_optimizer"))
+    assert first["digest"] == second["digest"]
+    assert first["loss"][-1] < first["loss"][0]
+    assert first["averaged"][-1] > 100
+
+
+@pytest.mark.parametrize(
+    ("machines", "variables"),
+    [pytest.param(ONE_EACH, {"ON_FIRST_MACHINE": "1"}, marks=smoke), (TWO_EACH, {})],
+)
+def test_shards_that_a_load_has_assigned_are_averaged(run, machines, variables):
+    ranks = run("assigns_trained_weights", machines=machines, **variables)
+    before, _, after = ranks[0].result.values()
+    for rank in ranks:
+        assert rank.result["loaded"]["digest"] == before["digest"]
+        assert rank.result["after"]["digest"] == after["digest"]
+    assert after["loss"] < before["loss"]
+    assert after["averaged"] > before["averaged"] + 60
+    assert "come to differ" not in ranks[0].output
+
+
+@needs_deepspeed
+def test_the_collectives_of_zero_are_not_taken_for_those_of_a_program_with_fsdp(run):
+    first, second = (rank.result for rank in run("zero_beside_fsdp", MODERATE))
+    assert first["digest"] == second["digest"]

@@ -443,6 +443,54 @@ def zero_shared_node_local_storage():
 # A return to exact steps
 
 
+def rebuilds_its_optimizer():
+    """Each way of changing the groups is followed by a look, and by more steps."""
+    model = DistributedDataParallel(mlp())
+    first, *rest = model.parameters()
+    optimizer = torch.optim.AdamW([{"params": [first]}, {"params": rest}], 0.003)
+
+    def regroup():
+        optimizer.param_groups = []
+        optimizer.add_param_group({"params": list(model.parameters())})
+
+    def reinitialize():
+        optimizer.__init__([{"params": [first]}, {"params": rest}], 0.003)
+
+    results = []
+    for change in (regroup, reinitialize, lambda: optimizer.param_groups.pop(0), lambda: None):
+        for _ in range(30):
+            optimizer.zero_grad()
+            loss_of(model).backward()
+            optimizer.step()
+        change()
+        results.append(result(model.module))
+    return {key: [each[key] for each in results] for key in ("loss", "digest", "averaged")}
+
+
+def assigns_trained_weights():
+    """The load replaces the shards, of which only those of the first machine may be right."""
+    model = shard(mlp())
+
+    def train_again(steps):
+        model.reshard()  # an evaluation leaves the gathered parameters of the root in place
+        return train(model.train(), steps)
+
+    before = train(model, 30)
+    state = {name: each.clone() for name, each in model.state_dict().items()}
+    train_again(15)
+    if "ON_FIRST_MACHINE" in os.environ and int(os.environ["GROUP_RANK"]):
+        state = {name: torch.zeros_like(each) for name, each in state.items()}
+    model.load_state_dict(state, assign=True)
+    return {"before": before, "loaded": result(model), "after": train_again(60)}
+
+
+def zero_beside_fsdp():
+    teacher = shard(mlp().requires_grad_(False))
+    result(teacher)
+    import_deepspeed()
+    return train_zero(zero_engine(zero_config(2), steps=40), 40)
+
+
 def returns_to_exact_steps():
     kind = getattr(torch.optim, os.environ["OPTIMIZER"])
     training = Training(mlp(), 300, kind, 0.02)

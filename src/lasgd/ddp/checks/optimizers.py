@@ -107,7 +107,7 @@ class OptimizerWatch:
     def forget_wrappers(self) -> None:
         """Forgets which optimizers are in use, because the program has a new wrapper."""
         for record in self._records.values():
-            record.size = -1
+            record.structure = None
             record.first_pass = record.stepped_pass = 0
         self._skips = SkipWatch(self._has_overflowed)
 
@@ -124,9 +124,9 @@ class OptimizerWatch:
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         self._before_update()
         record = self._record(optimizer)
-        size = _count_parameters(optimizer)
-        if record.size != size:
-            record.size = size
+        structure = _read_structure(optimizer)
+        if record.structure != structure:
+            record.structure = structure
             record.is_wrapped = bool(select(self._parameters(), [optimizer]))
             self._has_changed |= record.is_wrapped
         if not record.is_wrapped:  # such as the one that ZeRO steps within a step of ours
@@ -267,7 +267,7 @@ class OptimizerWatch:
         self._has_changed = False
         for optimizer in optimizers:
             record = self._record(optimizer)
-            record.size = _count_parameters(optimizer)
+            record.structure = _read_structure(optimizer)
             record.is_wrapped = True
         stepped = set(optimizer_parameters(optimizers))
         self._unstepped = [each for each in self._parameters() if each not in stepped]
@@ -282,7 +282,7 @@ class OptimizerWatch:
 
 @dataclass
 class _Record:
-    size: int = -1  # the number of parameters
+    structure: list[Any] | None = None
     is_wrapped: bool = False
     steps: int = 0
     first_pass: int = 0  # the passes before its first step, or 0
@@ -412,8 +412,11 @@ def total_lr(optimizer: Optimizer) -> float:
     return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
 
 
-def _count_parameters(optimizer: Optimizer) -> int:
-    return sum(len(group["params"]) for group in optimizer.param_groups)
+def _read_structure(optimizer: Optimizer) -> list[Any]:
+    """Returns what changes if the program regroups an optimizer, or calls `__init__` again."""
+    # That call drops all hooks, and creates a new dict for them.
+    hooks = id(vars(optimizer).get("_optimizer_step_pre_hooks"))
+    return [hooks, *(list(map(id, group["params"])) for group in optimizer.param_groups)]
 
 
 def _states(optimizer: Optimizer) -> list[dict[str, Any]]:

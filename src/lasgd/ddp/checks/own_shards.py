@@ -55,11 +55,11 @@ SUM_OVER_ROW = (
 class OwnShards:
     """Handles the program's collectives of marked values. A process has at most one."""
 
-    def __init__(self, coordinator: Any, row: Any, column: Any, shards: int):
-        """Takes this rank's process groups, and the plain program's number of `shards`."""
+    def __init__(self, coordinator: Any, row_size: int, column: Any, shards: int):
+        """Takes the process group of this `column`, and the plain program's number of `shards`."""
         self._coordinator = coordinator
         self._cluster: Cluster = coordinator.cluster
-        self._row = row
+        self._row_size = row_size
         self._column_group = column
         self._column = dist.get_process_group_ranks(column)
         self._shards = shards
@@ -68,8 +68,8 @@ class OwnShards:
         self._untraced = UntracedSums()
         self._has_compiled_reading = False
         self._summed = WeakIdKeyDictionary()  # the version of each tensor at its latest sum
-        self.is_row_a_mesh = False
-        """Whether the program can take the row for all ranks, as its parameters' `device_mesh`."""
+        self.mesh_group: Any = None
+        """The group of the parameters' `device_mesh`, which the program may take for all ranks."""
         self._compares_rows = True
         self._arrays: list[weakref.ref[Any]] = []  # of NumPy, which hold shards
         Marked.owner = self
@@ -94,7 +94,7 @@ class OwnShards:
 
     def share(self, value: Any, power: float = 1.0) -> Any:
         """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
-        ranks = self._row.size()
+        ranks = self._row_size
         if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
             return value * (ranks / self._shards) ** power
         # The copies of a shard round differently, so that their shares add up. While they differ,
@@ -167,7 +167,7 @@ class OwnShards:
         if call.group is self._column_group:  # which only lasgd uses
             return
         tensors = [each for each in tree_leaves(call.arguments) if isinstance(each, Tensor)]
-        if call.group is not self._row and self._coordinator.calls.spans_machines(call.group):
+        if self._coordinator.calls.spans_machines(call.group):
             is_sum = call.name in REDUCTIONS and _reduction_of(call) in ("SUM", "AVG")
             is_gathered = "gather" in call.name
             inputs = tree_leaves(call.arguments[1]) if is_gathered else tensors
@@ -177,10 +177,11 @@ class OwnShards:
             for tensor in inputs:
                 if isinstance(tensor, Marked):
                     self._prepare(tensor, call.name, is_sum, call.group)
-        elif call.group is not self._row and any(isinstance(each, Marked) for each in tensors):
+        elif call.group is self.mesh_group:
+            if call.name in REDUCTIONS and _reduction_of(call) == "SUM":
+                self._compare_rows(call, tensors[0])
+        elif any(isinstance(each, Marked) for each in tensors):
             self._require_rows(call.group)
-        elif call.group is self._row and call.name in REDUCTIONS and _reduction_of(call) == "SUM":
-            self._compare_rows(call, tensors[0])
         for tensor in tree_leaves(call.arguments[:1]):
             if isinstance(tensor, Marked):  # the result is no longer this rank's own
                 marks.unmark(tensor)
@@ -275,7 +276,7 @@ class OwnShards:
 
     def _compare_rows(self, call: Call, tensor: Tensor) -> None:
         """Stops a sum over the parameters' mesh of values that come from data, such as a loss."""
-        if not self.is_row_a_mesh or self._coordinator.is_in_step or not _may_hold_numbers(tensor):
+        if self._coordinator.is_in_step or not _may_hold_numbers(tensor):
             return
         self._sums["rows"] += 1
         if not (self._compares_rows and self._coordinator.has_equal_replicas):

@@ -81,7 +81,7 @@ class BackgroundAveraging:
         cluster.wait_broadcast(self.averaged, "the weights", grid and grid.ranks)
         peers = cluster.wait_new_peers(grid and grid.ranks)
         self.averager = averager = _wait_averager(cluster, peers, model, optimizers)
-        self.link_share = LinkShare(cluster, peers, grid.row.size() if grid else 1)
+        self.link_share = LinkShare(cluster, peers, grid.row_size if grid else 1)
         self.pauses = Pauses(
             cluster, lockstep, watch, reductions, averager, layout, self.link_share
         )

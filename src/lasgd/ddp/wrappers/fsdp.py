@@ -2,7 +2,7 @@
 
 import time
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -161,17 +161,18 @@ class _ShardedModule:
                 state[name] = meshes.move_to_row(state[name], parameter)
 
     def _after_load(self, *_: Any) -> None:
-        # While the machines average, the averager notices the write, and takes the first machine's.
-        if self.root is self and not self._grid.coordinator.background:
-            self._wait_first_machine()
+        # The averager notices a write to its own tensors, and takes the first machine's values.
+        if self.root is self:
+            background = self._grid.coordinator.background
+            self._wait_first_machine(skipped=self.read_drifting() if background else ())
 
-    def _wait_first_machine(self) -> None:
+    def _wait_first_machine(self, skipped: Container[Tensor] = ()) -> None:
         """Gives the model the first machine's weights, since only rank 0 may have loaded them."""
         self.reshard()
         # The program may have assigned other shards, which FSDP records only at its first pass.
         sharded: Iterable[Any] = filter(is_dtensor, self._modules.parameters())
-        mesh = self._grid.mesh
-        self._grid.wait_first_machine(each for each in sharded if each.device_mesh == mesh)
+        own = (each for each in sharded if each.device_mesh == self._grid.mesh)
+        self._grid.wait_first_machine(each for each in own if each not in skipped)
 
     def read_shards(self) -> list[Tensor]:
         """Returns the shards of the whole model, without the parameters that FSDP ignores."""
@@ -230,7 +231,8 @@ class _ShardedModule:
         entries = self._read_entries()
         known = set(reduction.parameters if reduction else ())
         trained = [e for e in entries if e.sharded_param.requires_grad or e.sharded_param in known]
-        if reduction is None or len(trained) > len(known):  # the program may unfreeze parameters
+        # The program may unfreeze parameters, or replace them, as a load with `assign` does.
+        if reduction is None or not known.issuperset(entry.sharded_param for entry in trained):
             reduction = self._reduction = self._wait_registered(trained)
         if any(part._program_hook for part in self._parts):
             reduction.obstacle = "the program has called set_all_reduce_hook"

@@ -23,9 +23,10 @@ from lasgd.errors import ConfigurationError
 def use_row(grid: Grid, mesh: DeviceMesh) -> None:
     """Gives the `grid` a mesh of its row, in place of the program's `mesh`."""
     names = mesh.mesh_dim_names and mesh.mesh_dim_names[-1:]
-    grid.mesh = DeviceMesh.from_group(grid.row, mesh.device_type, mesh_dim_names=names)
+    row = grid.wait_row("fsdp")
+    grid.mesh = DeviceMesh.from_group(row, mesh.device_type, mesh_dim_names=names)
     if grid.own_shards:
-        grid.own_shards.is_row_a_mesh = True
+        grid.own_shards.mesh_group = row
     _install()
 
 
@@ -113,9 +114,7 @@ def _pass_on(call: Call) -> None:
     Within a step, they are the update of this machine's own replica.
     """
     grid = current_grid()
-    if not (
-        grid and grid.mesh and call.group is grid.row and call.name in ("broadcast", "scatter")
-    ):
+    if not (grid and grid.is_row(call.group, "fsdp") and call.name in ("broadcast", "scatter")):
         return
     if not grid.coordinator.is_in_step:
         grid.has_distributed = True

@@ -12,7 +12,7 @@ import time
 import weakref
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -38,6 +38,8 @@ REPAIRED = (
     "machine"
 )
 
+Library = Literal["fsdp", "zero"]
+
 _grids: dict[Any, Grid | None] = {}
 """The result of `wait_grid` for the current default process group."""
 
@@ -58,9 +60,9 @@ class Grid:
         columns = list(map(list, zip(*cluster.nodes, strict=True)))
         self.ranks = next(column for column in columns if cluster.rank in column)
         """The ranks of this rank's column. The first is on the first machine."""
-        timeout = timedelta(seconds=group_timeout_s(dist.group.WORLD))
-        self.row: Any = dist.new_subgroups_by_enumeration(cluster.nodes, timeout)[0]
-        self.column: Any = dist.new_subgroups_by_enumeration(columns, timeout)[0]
+        self.row_size = len(columns)
+        self._rows: dict[Library, Any] = {}
+        self.column = _wait_group(columns)
         # NCCL allocates at the first use, outside PyTorch's cache, which may later hold all memory.
         dist.all_reduce(torch.zeros(1, device=device), group=self.column)
         self.has_distributed = False
@@ -68,8 +70,21 @@ class Grid:
         self.check = ShardCheck(cluster.peers, columns)
         self.own_shards: OwnShards | None = None
         """It exists if the shards are not those of the plain program."""
-        if shards != self.row.size():
-            self.own_shards = OwnShards(coordinator, self.row, self.column, shards)
+        if shards != self.row_size:
+            self.own_shards = OwnShards(coordinator, self.row_size, self.column, shards)
+
+    def wait_row(self, library: Library) -> Any:
+        """Returns the process group of this row. The first call for a `library` is collective.
+
+        Each has its own, because what travels over FSDP's may be the program's, unlike ZeRO's.
+        """
+        if library not in self._rows:
+            self._rows[library] = _wait_group(self.coordinator.cluster.nodes)
+        return self._rows[library]
+
+    def is_row(self, group: Any, library: Library) -> bool:
+        """Returns whether a process group is the result of `wait_row`."""
+        return library in self._rows and group is self._rows[library]
 
     def begin_forward(self) -> None:
         """Notes a forward pass of a sharded model, with or without gradients."""
@@ -90,6 +105,12 @@ class Grid:
         if different is not None:
             self.coordinator.monitor.say(REPAIRED)
             self.wait_first_machine(different)
+
+
+def _wait_group(groups: list[list[int]]) -> Any:
+    timeout = timedelta(seconds=group_timeout_s(dist.group.WORLD))
+    with torch.device("cpu"):  # the program may be creating its model on the meta device
+        return dist.new_subgroups_by_enumeration(groups, timeout)[0]
 
 
 def wait_grid(device: torch.device, shards: int, *, needs_same_shards: bool = False) -> Grid | None:
@@ -175,7 +196,7 @@ class ShardReduction(Reduction):
         # All columns share the link, which the ring over all ranks that was timed has used more.
         cluster = grid.coordinator.cluster
         share = (1 - 1 / len(grid.ranks)) / (1 - 1 / cluster.ring_size)
-        self.gradient_bytes = round(self.gradient_bytes * grid.row.size() * share)
+        self.gradient_bytes = round(self.gradient_bytes * grid.row_size * share)
         self.obstacle = ""
         """Why the adapter cannot let these shards be averaged."""
         self.adapter: weakref.ref[Any] | None = None

@@ -111,7 +111,7 @@ def _construct_init(deepspeed: Any, original: Callable, arguments: dict[str, Any
         config = arguments.get("config_dict_or_path") or arguments.get("config")
         reason = config and _find_unsupported(_parse(deepspeed, config))
         if not reason and (grid := _wait_grid(deepspeed, None)):
-            arguments["data_parallel_group"] = grid.row
+            arguments["data_parallel_group"] = grid.wait_row("zero")
     original(**arguments)
 
 
@@ -127,7 +127,7 @@ def _initialize(deepspeed: Any, original: Callable, arguments: dict[str, Any]) -
 
     groups = {each.ds_process_group for each in model.parameters() if hasattr(each, "ds_tensor")}
     grid = current_grid()
-    is_partitioned = bool(grid) and grid.row in groups
+    is_partitioned = bool(grid) and any(grid.is_row(each, "zero") for each in groups)
     reason = _find_other_parallelism(deepspeed, arguments)
     reason = reason or _find_unsupported(_parse(deepspeed, config))
     if len(groups) > is_partitioned:
@@ -197,7 +197,8 @@ def _initialize_within_machine(
     # Trainers load a model on rank 0 alone. DeepSpeed passes whole parameters on within a row.
     parameters = list(arguments["model"].parameters())
     shards = [each.ds_tensor for each in parameters if hasattr(each, "ds_tensor")]
-    if grid.row.rank() == 0:
+    row = grid.wait_row("zero")
+    if row.rank() == 0:
         shards += [each for each in parameters if not hasattr(each, "ds_tensor")]
     grid.wait_first_machine(shards)
 
@@ -207,7 +208,7 @@ def _initialize_within_machine(
         "train_micro_batch_size_per_gpu": plain.train_micro_batch_size_per_gpu,
         "gradient_accumulation_steps": plain.gradient_accumulation_steps,
     }
-    changes = {"config": settings, "mpu": _describe_groups(grid), "training_data": None}
+    changes = {"config": settings, "mpu": _describe_groups(row), "training_data": None}
     if getattr(arguments.get("args"), "deepspeed_config", None):  # two would be refused
         changes["args"] = argparse.Namespace(**vars(arguments["args"]) | {"deepspeed_config": None})
     groups = deepspeed.utils.groups
@@ -253,7 +254,7 @@ def _marking(read: Callable) -> Callable:
 def _mark_partitions() -> None:
     def find_owner(parameter: Any) -> OwnShards | None:
         grid = current_grid()
-        return grid.own_shards if grid and parameter.ds_process_group is grid.row else None
+        return grid.own_shards if grid and grid.is_row(parameter.ds_process_group, "zero") else None
 
     def mark(parameter: Any, partition: Any) -> Any:
         return marks.marked_view(partition) if find_owner(parameter) else partition
@@ -265,12 +266,12 @@ def _mark_partitions() -> None:
     MarkingAttribute(torch.nn.Parameter, "ds_tensor", mark, report_compiled)
 
 
-def _describe_groups(grid: Grid) -> SimpleNamespace:
+def _describe_groups(row: Any) -> SimpleNamespace:
     """Returns the `mpu` of a machine whose ranks are data-parallel, without model parallelism."""
     return SimpleNamespace(
-        get_data_parallel_group=lambda: grid.row,
-        get_data_parallel_rank=grid.row.rank,
-        get_data_parallel_world_size=grid.row.size,
+        get_data_parallel_group=lambda: row,
+        get_data_parallel_rank=row.rank,
+        get_data_parallel_world_size=row.size,
         get_model_parallel_group=lambda: None,
         get_model_parallel_rank=lambda: 0,
         get_model_parallel_world_size=lambda: 1,

@@ -27,7 +27,7 @@ def _broadcast(
 ) -> Any:
     """Lets rank 0 stand for the first rank of each machine. `zero.Init` passes it to any group."""
     grid = current_grid()
-    if grid and group is grid.row and src == 0:
+    if grid and grid.is_row(group, "zero") and src == 0:
         src = dist.get_global_rank(group, 0)
     return original(tensor, src, group, *args, **kwargs)
 
@@ -98,4 +98,6 @@ def _exit(gathered: Any, original: Callable, *exception: Any) -> None:
 
 def _select(parameters: Any, grid: Grid) -> list[Any]:
     """Returns the parameters that are partitioned within the machine."""
-    return [each for each in parameters if getattr(each, "ds_process_group", None) is grid.row]
+    return [
+        each for each in parameters if grid.is_row(getattr(each, "ds_process_group", None), "zero")
+    ]
