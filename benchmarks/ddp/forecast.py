@@ -1,12 +1,16 @@
 """Compares the forecast of `lasgd selftest --link` with three public trainers. Needs root.
 
 Each trainer takes its steps on one host, and then with the same batch per host under `lasgd run` on
-two, at D = 10. No step is padded. The forecast gets the size, the step time on one host, the link,
+two, at D = 10. The forecast gets the size, the step time on one host, the link,
 and the number of collectives that the run has printed. Both are batches per second relative to one
 host, without the statistical efficiency. public_trainers.py says how to set up the folder WORK.
 
 Emulated hosts share a processor, and slow each other as real ones do not. So the step on one host
-is timed while a second, unconnected host runs the same program.
+is timed while a second, unconnected host runs the same program. A shared machine's
+speed also drifts, so each figure is the median of several such pairs.
+
+The process that delays the packets takes as much CPU time as TRL itself, on the same cores. So TRL
+also runs with padded steps, in which the cores are idle, as they are while a GPU computes.
 """
 
 import os
@@ -19,7 +23,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
+from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -30,12 +35,26 @@ from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
 
 NAME = "ddp_forecast"
-ROUND_TRIPS_MS = {"lightning": 0, "diffusers": 0, "trl": 80}
-STEPS = 60
+REPETITIONS = 3
+STEPS = 50
 SKIPPED_STEPS = 10
 """The forecast is for a long run. The first two steps are exact, and take as long as twenty."""
 DELAY = 10
 MAX_ERROR = 0.25
+
+
+class Case(NamedTuple):
+    trainer: str
+    round_trip_ms: int = 0
+    padding_s: float = 0.0
+
+
+CASES = {
+    "lightning": Case("lightning"),
+    "diffusers": Case("diffusers"),
+    "trl": Case("trl", 80),
+    "trl, padded": Case("trl", 80, padding_s=0.5),
+}
 
 
 def time_steps(trainer: Trainer, link: Link, hosts: int) -> tuple[float, list[str]]:
@@ -53,12 +72,18 @@ def time_alone(trainer: Trainer, core: int) -> float:
     return time_steps(trainer, UNLIMITED, hosts=1)[0]
 
 
-def measure(name: str, work: Path) -> dict:
-    trainer = TRAINERS[name](work)
+def measure(case: Case, work: Path) -> dict:
+    trainer = TRAINERS[case.trainer](work)
     if not trainer.assets.exists():
         trainer.assets.mkdir(parents=True)
         trainer.prepare()
-    round_trip_ms = ROUND_TRIPS_MS[name]
+    trainer.variables["PADDING_S"] = str(case.padding_s)
+    pairs = [measure_pair(trainer, case.round_trip_ms) for _ in range(REPETITIONS)]
+    medians = {key: median(pair[key] for pair in pairs) for key in ("forecast", "measured")}
+    return case._asdict() | pairs[-1] | medians | {"all": [pair["measured"] for pair in pairs]}
+
+
+def measure_pair(trainer: Trainer, round_trip_ms: int) -> dict:
     with ThreadPoolExecutor(2) as pool:
         cores = sorted(os.sched_getaffinity(0))[:2]
         alone_s = fmean(pool.map(partial(time_alone, trainer), cores))
@@ -75,8 +100,6 @@ def measure(name: str, work: Path) -> dict:
     table = subprocess.check_output(command, text=True)
     speed, efficiency = re.findall(r"(?m)^ +2 +\S+ +(\S+) +\S+ m?s +(\S+)", table)[0]
     return {
-        "trainer": name,
-        "round_trip_ms": round_trip_ms,
         "collectives": float(collectives),
         "forecast": float(speed) / float(efficiency),
         "measured": 2 * alone_s / step_s,
@@ -97,7 +120,7 @@ def main() -> int:
     arguments = parser.parse_args()
     stored = StoredRuns(NAME, arguments, run_card({"commits": COMMITS, "steps": STEPS}, [0]), bars)
     work = arguments.work.resolve()
-    stored.measure({name: partial(measure, name, work) for name in ROUND_TRIPS_MS})
+    stored.measure({name: partial(measure, case, work) for name, case in CASES.items()})
     return stored.finish()
 
 
