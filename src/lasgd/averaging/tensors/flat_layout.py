@@ -271,8 +271,10 @@ class FlatLayout:
         for parameter in self._parameters:
             if parameter.name in names:
                 # The module may have reassigned the parameter since the first layout was made.
-                current = parameter.owner._parameters.get(parameter.key, parameter.tensor)
-                parameters.append(parameter._replace(tensor=current))
+                current = parameter.owner._parameters.get(parameter.key)
+                parameters.append(
+                    parameter if current is None else parameter._replace(tensor=current)
+                )
 
         _check_parameters(parameters)
         _check_no_overlap(parameters + self._buffers)
