@@ -179,6 +179,15 @@ def test_a_group_has_no_outer_momentum_while_its_rate_is_zero():
     assert momenta == [0.75, 0, 0.75]
 
 
+def test_a_parameter_has_no_outer_momentum_once_it_is_frozen():
+    frozen, trained = (torch.nn.Parameter(torch.ones(2)) for _ in range(2))
+    optimizer = torch.optim.AdamW([frozen, trained])
+    override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    frozen.requires_grad_(False)
+    stepped(trained, optimizer)
+    assert [override.outer_momentum_of(each) for each in (frozen, trained)] == [0, 0.75]
+
+
 def test_moments_are_fitted_once_although_the_groups_have_changed():
     weights = [torch.nn.Parameter(torch.ones(2)) for _ in range(2)]
     optimizer = torch.optim.AdamW([{"params": [each]} for each in weights])

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import torch
 from torch import Tensor
+from torch.autograd import Variable
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
@@ -82,6 +83,12 @@ class ObjectiveMonitor:
         steps = max(self._steps.values())
         if self._graphs:
             self._graphs.record_steps(steps)
+        if torch._C._current_graph_task_id() == -1:
+            self._judge(steps)
+        else:  # the step may be a hook of a parameter, whose hooks must not change meanwhile
+            Variable._execution_engine.queue_callback(lambda: self._judge(steps))
+
+    def _judge(self, steps: int) -> None:
         self._reversals.end()
         is_reversed = self._reversals.has_found()
         # A reversal may grow from zero, so the probe looks before steps 1, 2, 4, 8 and so on.

@@ -106,8 +106,10 @@ class HyperparameterOverride:
         self._originals: dict[Optimizer, list[tuple[dict[str, Any], _Rate]]] = {}
         # The outer momentum that suits the latest step of each group.
         self._momenta: dict[_GroupKey, float] = {}
-        # The group of each parameter, under both its id and its memory key.
-        self._groups: dict[Hashable, _GroupKey] = {}
+        # The ids of the parameters that this step has left frozen, which must stop moving.
+        self._frozen: dict[_GroupKey, set[int]] = {}
+        # The group and the id of each parameter, under both its id and its memory key.
+        self._groups: dict[Hashable, tuple[_GroupKey, int]] = {}
         self._group_sizes: dict[_GroupKey, int] = {}
         keys = [(each, index) for each in optimizers for index in range(len(each.param_groups))]
         self._low_precision = dict(zip(keys, low_precision, strict=False))
@@ -142,8 +144,11 @@ class HyperparameterOverride:
         """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
         if self._is_game:  # which an optimizer that has not stepped since does not know yet
             return 0.0
-        key = self._groups.get(id(parameter)) or self._groups.get(memory_key(parameter))
-        return 0.0 if key is None else self._momenta.get(key, 0.0)
+        found = self._groups.get(id(parameter)) or self._groups.get(memory_key(parameter))
+        if found is None:
+            return 0.0
+        key, stepped_id = found
+        return 0.0 if stepped_id in self._frozen.get(key, ()) else self._momenta.get(key, 0.0)
 
     def describe(self, conditions: Conditions) -> str:
         """Describes the update of each distinct group under these conditions."""
@@ -262,9 +267,8 @@ class HyperparameterOverride:
             if written and not splits and not written.isdisjoint(map(id, group["params"])):
                 own = own._replace(outer_momentum=0.0)
             family = self._family_of(optimizer, group)
-            overrides, momentum = derive_update(family, group, own)
-            # A rate of 0 freezes a group, as it stops the user's own momentum.
-            self._momenta[key] = 0.0 if _is_zero(group.get("lr")) else momentum
+            overrides, self._momenta[key] = derive_update(family, group, own)
+            self._frozen[key] = _find_frozen(optimizer, group)
             if splits and overrides and group["params"]:
                 overrides = self._split_group(optimizer, group, own, written)
             if overrides and optimizer in self._unobserved:
@@ -280,8 +284,8 @@ class HyperparameterOverride:
         if self._group_sizes.get(key) != len(parameters):  # the script may add parameters
             self._group_sizes[key] = len(parameters)
             for parameter in parameters:
-                self._groups[id(parameter)] = key
-                self._groups[memory_key(parameter)] = key
+                entry = key, id(parameter)
+                self._groups[id(parameter)] = self._groups[memory_key(parameter)] = entry
 
     def _group_conditions(self, key: _GroupKey, conditions: Conditions) -> Conditions:
         optimizer, index = key
@@ -396,8 +400,14 @@ def _round_measurements(conditions: Conditions) -> Conditions:
     )
 
 
-def _is_zero(rate: Any) -> bool:
-    return not isinstance(rate, Tensor) and rate == 0  # a tensor could synchronize a GPU
+def _find_frozen(optimizer: Optimizer, group: Hyperparameters) -> set[int]:
+    """Returns the ids of the parameters that the user's own momentum would not move either."""
+    rate = group.get("lr")
+    if not isinstance(rate, Tensor) and rate == 0:  # a tensor could synchronize a GPU
+        return set(map(id, group["params"]))
+    if getattr(optimizer, "is_view", False):  # its tensors never have gradients
+        return set()
+    return {id(each) for each in group["params"] if not each.requires_grad and each.grad is None}
 
 
 def _read_rate(group: Hyperparameters) -> _Rate:
