@@ -40,6 +40,18 @@ def test_a_constraint_replaces_nothing_and_a_load_does(name, width):
     assert [slot.name for slot in constraints.find_replaced()] == ["weight"]
 
 
+def test_a_write_that_is_longer_than_the_step_replaces_nothing_if_it_is_the_usual_one():
+    weight, constraints = stepped(8, normalize, lr=0)
+    weight.mul_(0.99)
+    assert constraints.find_replaced() != []
+    constraints.before_step(("weight",))
+    constraints.add_update()
+    weight.mul_(0.99)
+    assert constraints.find_replaced() == []
+    weight.mul_(0.9)
+    assert constraints.find_replaced() != []
+
+
 def test_a_rollback_from_nan_is_kept_and_nan_itself_is_not():
     weight, constraints = stepped(8, normalize, lr=math.nan)
     assert constraints.find_replaced() == []

@@ -269,6 +269,7 @@ def test_unlike_data_continues_as_exact_ddp(run, machines):
         ("optimizer_that_communicates_later", "continuing as exact DDP.*communicates"),
         ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
         ("body_updated_by_hand", "continuing as exact DDP.*keep changing"),
+        ("master_copy_of_one_layer", "using exact DDP.*master copies"),
         (
             "unlike_data_with_an_unused_head",
             "continuing as exact DDP.*same direction\n.*unlike data",

@@ -1,5 +1,6 @@
 """Which looks at a model are pauses."""
 
+import contextlib
 import copy
 import pickle
 import random
@@ -111,6 +112,28 @@ def watched():
 def test_these_are_looks(watched, look):
     model, counter = watched
     look(model)
+    assert counter.count >= 1
+
+
+@pytest.mark.filterwarnings("ignore::FutureWarning")
+@pytest.mark.parametrize(
+    ("add", "remove"),
+    [
+        (nn.utils.weight_norm, nn.utils.remove_weight_norm),
+        (nn.utils.spectral_norm, nn.utils.remove_spectral_norm),
+        (
+            nn.utils.parametrizations.weight_norm,
+            lambda layer: nn.utils.parametrize.remove_parametrizations(layer, "weight"),
+        ),
+    ],
+)
+def test_removing_a_reparametrization_is_a_look_and_training_with_it_is_not(add, remove):
+    model, counter = Model(), Counter()
+    add(model.blocks[0])
+    with contextlib.closing(Looks([model], counter)):
+        model(torch.ones(2))
+        assert counter.count == 0
+        remove(model.blocks[0])
     assert counter.count >= 1
 
 

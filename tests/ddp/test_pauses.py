@@ -148,6 +148,19 @@ def test_the_mean_meets_the_mask_and_the_clamp_of_every_step(run, machines, vari
     assert ranks[0].result["averaged"] > 60
 
 
+def test_the_mean_meets_a_clamp_that_an_optimizer_applies_within_its_step(run):
+    ranks = run("clamps_within_its_step", LASGD_WIRE="sparse")
+    assert common(ranks, "is_clamped")
+    assert ranks[0].result["averaged"] > 45
+
+
+@needs_deepspeed
+def test_the_master_weights_that_zero_hands_out_are_the_mean(run):
+    ranks = run("reads_master_weights", WRAPPER="zero2")
+    assert common(ranks, "seen")
+    assert ranks[0].result["averaged"] > 20
+
+
 def test_a_program_that_reads_its_weights_now_and_then_gets_the_mean_each_time(run):
     assert len(set(common(run("reads_through_its_modules"), "seen"))) == 6
 

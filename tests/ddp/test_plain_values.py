@@ -262,3 +262,28 @@ def test_shards_that_a_load_has_assigned_are_averaged(run, machines, variables):
 def test_the_collectives_of_zero_are_not_taken_for_those_of_a_program_with_fsdp(run):
     first, second = (rank.result for rank in run("zero_beside_fsdp", MODERATE))
     assert first["digest"] == second["digest"]
+
+
+# Unusual ways to call and to step
+
+
+@on_both_layouts
+def test_a_registered_forward_method_trains_and_evaluates_one_model(run, machines):
+    first, *others = (rank.result for rank in run("calls_a_registered_method", machines=machines))
+    assert all(other["losses"] == first["losses"] for other in others)
+    untrained, earlier, later = first["losses"]
+    assert later < 0.95 * earlier < 0.9 * untrained
+    assert first["averaged"] > 30
+
+
+def test_optimizers_that_step_within_the_backward_pass_are_averaged(run):
+    first, second = (rank.result for rank in run("steps_within_the_backward_pass"))
+    assert first["digest"] == second["digest"]
+    assert first["averaged"] > 55
+    assert first["loss"] < 1.1 * run("steps_within_the_backward_pass", None)[0].result["loss"]
+
+
+def test_a_wrapper_that_has_averaged_before_a_sharded_model_appeared_becomes_equal(run):
+    first, second = run("ddp_head_on_a_sharded_body")
+    assert first.result["digest"] == second.result["digest"]
+    assert "the weights of the ranks differ" not in first.output

@@ -600,6 +600,20 @@ def body_updated_by_hand():
     return training.result()
 
 
+def master_copy_of_one_layer():
+    training = Training(steps=40)
+    parameters = training.optimizer.param_groups[0]["params"]
+    weight = parameters[0]
+    parameters[0] = master = weight.detach().clone().requires_grad_()
+    for _ in training.steps:
+        training.model.zero_grad()
+        training.loss().backward()
+        master.grad = weight.grad
+        training.optimizer.step()
+        weight.data.copy_(master)
+    return training.result()
+
+
 def foreign_optimizer():
     training = Training(steps=3)
     del training.optimizer, training.schedule

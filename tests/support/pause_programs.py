@@ -258,6 +258,27 @@ def masks_and_clamps():
     return {"losses": losses, "meets both": meets_both, **counts()}
 
 
+def clamps_within_its_step():
+    class Projected(torch.optim.AdamW):
+        def step(self):
+            super().step()
+            weight.data.clamp_(-0.05, 0.05)
+
+    program = Program()
+    weight = program.module[2].weight
+    program.optimizer = Projected(program.model.parameters(), 0.005)
+    program.train(60).evaluate()
+    return {"is_clamped": bool(weight.abs().max() <= 0.05), **counts()}
+
+
+def reads_master_weights():
+    program = Program()
+    weight = program.module[0].weight
+    program.train(30)
+    whole = import_deepspeed().utils.safe_get_full_fp32_param(weight)
+    return {"seen": fingerprint([whole]), **counts()}
+
+
 def reads_through_its_modules():
     """Merges and a target network read the weights without evaluating or saving."""
     program = Program()

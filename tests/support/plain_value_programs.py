@@ -18,7 +18,7 @@ import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_
@@ -482,6 +482,56 @@ def assigns_trained_weights():
         state = {name: torch.zeros_like(each) for name, each in state.items()}
     model.load_state_dict(state, assign=True)
     return {"before": before, "loaded": result(model), "after": train_again(60)}
+
+
+class Generator(nn.Sequential):
+    def generate(self, inputs):
+        return super().forward(inputs)
+
+
+def calls_a_registered_method():
+    """The model is never called, so none of its hooks run."""
+    torch.manual_seed(RANK)
+    model = fully_shard(Generator(*mlp()))
+    register_fsdp_forward_method(model, "generate")
+    optimizer = torch.optim.AdamW(model.parameters(), 0.003)
+    inputs, labels = ddp_programs.batch(2000, torch.Generator().manual_seed(1))
+    losses = []
+    for steps in (0, 20, 20):
+        for _ in range(steps):
+            loss_of(model.generate).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        with torch.no_grad():
+            losses.append(nn.functional.cross_entropy(model.generate(inputs), labels).item())
+    return {"losses": losses, "averaged": lasgd.stats()["lasgd/averaged_steps"]}
+
+
+def steps_within_the_backward_pass():
+    model = shard(mlp())
+    optimizers = {each: torch.optim.AdamW([each], 0.003) for each in model.parameters()}
+
+    def step(parameter):
+        optimizers[parameter].step()
+        parameter.grad = None
+
+    for parameter in optimizers:
+        parameter.register_post_accumulate_grad_hook(step)
+    for _ in range(70):
+        loss_of(model).backward()
+    return result(model)
+
+
+def ddp_head_on_a_sharded_body():
+    os.environ["LASGD_DDP"] = "averaging"  # so that the head averages before the body is known
+    model = nn.Sequential(shard(mlp(outputs=24)), DistributedDataParallel(mlp()))
+    optimizers = [torch.optim.AdamW(each.parameters(), 0.003) for each in model]
+    for _ in range(40):
+        loss_of(model).backward()
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+    return result(model)
 
 
 def zero_beside_fsdp():

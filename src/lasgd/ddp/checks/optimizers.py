@@ -36,6 +36,10 @@ MAX_PASSES_PER_STEP = 256
 
 NO_OPTIMIZER = "no torch.optim.Optimizer updates the model's parameters"
 BY_HAND = "some parameters keep changing, although no torch.optim.Optimizer updates them"
+MASTER_COPIES = (
+    "the optimizer may update master copies, since it has other tensors in place of some of the "
+    "model's parameters. Freeze those that are not trained before you wrap the model"
+)
 
 
 class Check(NamedTuple):
@@ -106,10 +110,15 @@ class OptimizerWatch:
 
     def forget_wrappers(self) -> None:
         """Forgets which optimizers are in use, because the program has a new wrapper."""
+        self.expect_other_parameters()
         for record in self._records.values():
-            record.structure = None
             record.first_pass = record.stepped_pass = 0
         self._skips = SkipWatch(self._has_overflowed)
+
+    def expect_other_parameters(self) -> None:
+        """Makes the next step of each optimizer check whether it updates a wrapper."""
+        for record in self._records.values():
+            record.structure = None
 
     def add_pass(self, is_only_wrapper: bool) -> None:
         """Counts a backward pass. Wrappers that take turns have passes without a step by design."""
@@ -129,12 +138,13 @@ class OptimizerWatch:
             record.structure = structure
             record.is_wrapped = bool(select(self._parameters(), [optimizer]))
             self._has_changed |= record.is_wrapped
+        record.stepped_pass = self.passes  # its wrapper may yet return to the training
         if not record.is_wrapped:  # such as the one that ZeRO steps within a step of ours
             return None
         if self.passes and not self._stepped_pass:
             steps = max((float(each.get("step", 0)) for each in _states(optimizer)), default=0.0)
             self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
-        self._stepped_pass = record.stepped_pass = self.passes
+        self._stepped_pass = self.passes
         record.first_pass = record.first_pass or self.passes
         self._has_changed |= self.is_averaging and optimizer not in self.averaged
         self._rates.before_step(optimizer)
@@ -228,6 +238,8 @@ class OptimizerWatch:
             obstacle = NO_OPTIMIZER
         elif any(_overlaps(each, found) for each in found):
             obstacle = "several optimizers update the same parameters"
+        elif not self.has_shards and _may_step_copies(parameters, found):
+            obstacle = MASTER_COPIES
         elif not is_forced and not family_error:
             obstacle = obstacle or _find_unknown(found)
         scalers = [each for each in instances if isinstance(each, torch.GradScaler)]
@@ -426,6 +438,13 @@ def _states(optimizer: Optimizer) -> list[dict[str, Any]]:
 def _overlaps(optimizer: Optimizer, optimizers: Sequence[Optimizer]) -> bool:
     others = optimizer_parameters(each for each in optimizers if each is not optimizer)
     return not set(others).isdisjoint(optimizer_parameters([optimizer]))
+
+
+def _may_step_copies(parameters: Sequence[Tensor], optimizers: Sequence[Optimizer]) -> bool:
+    """Copies would take local steps, and a return to exact steps could not make them equal."""
+    own = set(parameters)
+    stepped = set(optimizer_parameters(optimizers))
+    return any(each.requires_grad for each in stepped - own) and bool(own - stepped)
 
 
 def _name_families(optimizers: Iterable[Optimizer]) -> tuple[str, str]:

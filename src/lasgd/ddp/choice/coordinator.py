@@ -263,6 +263,7 @@ class Coordinator:
             self._wait_followed(statuses, reduction)
         if reduction not in self._reductions:  # it is trained along with a newer wrapper
             self._reductions.append(reduction)
+            self._optimizers.expect_other_parameters()
             self._move(Event.CHANGE)
         self._wait_chosen(reduction)
 

@@ -18,7 +18,9 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import nn
-from torch.nn.utils import prune
+from torch.nn.utils import parametrize, prune
+from torch.nn.utils.spectral_norm import SpectralNorm
+from torch.nn.utils.weight_norm import WeightNorm
 
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.interception.places import hash_stack
@@ -190,6 +192,11 @@ def end(looks: Looks | None) -> None:
         looks.is_inside = False
 
 
+def wait_look(module: nn.Module | None, look: Look) -> None:
+    """Notes a look that has no duration."""
+    end(begin(module, look))
+
+
 @functools.cache
 def _replace_methods() -> None:
     """Replaces methods of the class, because a copy or a pickle must not refer to lasgd."""
@@ -203,7 +210,12 @@ def _replace_methods() -> None:
     setattr(nn.Module, "__prepare_scriptable__", _looking(Look.ALONE, lambda module: module))  # noqa: B010
     # Pruning derives its masks from the weights.
     replace(prune.BasePruningMethod, "apply", _pruning)
-    replace(nn.utils, "parameters_to_vector", _reading)
+    replace(nn.utils, "parameters_to_vector", reading)
+    # Adding or removing a reparametrization turns the weights into other parameters.
+    replace(parametrize.ParametrizationList, "forward", functools.partial(_looking, Look.ALONE))
+    for kind in (SpectralNorm, WeightNorm):
+        replace(kind, "apply", lambda own: staticmethod(reading(own)))
+        replace(kind, "remove", reading)
     # A compiled wrapper then compiles the module's own forward pass, as it does without lasgd.
     for function in (_Call.__call__, begin, end, Looks.watches):
         torch._dynamo.eval_frame.skip_code(function.__code__)
@@ -246,17 +258,19 @@ def _train_or_look(original: Callable) -> Callable:
 
 def _pruning(original: Any) -> Any:
     def apply(kind: type, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        end(begin(module, Look.ALONE))
+        wait_look(module, Look.ALONE)
         return original.__func__(kind, module, *args, **kwargs)
 
     return classmethod(apply)
 
 
-def _reading(original: Callable) -> Callable:
+def reading(original: Callable) -> Callable:
+    """Makes each call of a function a look at all models."""
+
     @functools.wraps(original)
     def read(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
-            end(begin(None, Look.ALONE))
+            wait_look(None, Look.ALONE)
         return original(*args, **kwargs)
 
     return read

@@ -17,6 +17,7 @@ from torch.nn.utils import prune
 from lasgd.averaging.averager import Averager
 from lasgd.averaging.model import pause
 from lasgd.averaging.model.write_detector import WriteDetector
+from lasgd.averaging.optimizer.override import has_known_step
 from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
 from lasgd.ddp.checks.lockstep import Lockstep
 from lasgd.ddp.checks.optimizers import OptimizerWatch
@@ -237,8 +238,10 @@ class Pauses:
         # ZeRO's model has weights of its own, which keep the program's writes.
         if self._averager.is_member and self._copies:
             return b""
-        names = set(self.constraints.names).difference(slot.name for slot in written)
-        return read_outlines(self._layout, names)
+        # An unknown optimizer may apply a constraint within its step, which is no write.
+        are_known = all(map(has_known_step, self._averager.optimizers))
+        names = self.constraints.names if are_known else self._layout.slot_names
+        return read_outlines(self._layout, set(names).difference(slot.name for slot in written))
 
     def _wait_held(self, hands_over: bool, outlines: bytes = b"") -> dict[int, HeldMean]:
         """Waits until all sources hold the mean of this position. Empty if they never will."""

@@ -1,5 +1,6 @@
 """`lasgd.fully_shard`, which shards within each machine, and averages between the machines."""
 
+import functools
 import time
 import weakref
 from collections.abc import Callable, Container, Iterable, Sequence
@@ -13,6 +14,7 @@ from torch.distributed.fsdp._fully_shard import fully_shard as torch_fully_shard
 
 from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.pauses import looks
 from lasgd.ddp.wrappers import meshes, named_meshes
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
@@ -100,7 +102,7 @@ def _find_other_parallelism(modules: Sequence[Any], mesh: DeviceMesh, options: A
         return "the mesh of fully_shard has dimensions for other kinds of parallelism"
     place = options.get("shard_placement_fn") or (lambda parameter: None)
     for parameter in (each for module in modules for each in module.parameters()):
-        if is_dtensor(parameter) and parameter.device_mesh is not own_mesh:
+        if is_dtensor(parameter) and parameter.device_mesh != own_mesh:
             if dimensions:
                 return "the model computes with DTensors of the program's mesh"
             return "the model is also divided by tensor or expert parallelism"
@@ -123,6 +125,8 @@ class _ShardedModule:
         self._scale = 1.0  # of the mean gradient
         self._set_hook = modules[0].set_all_reduce_hook
         self._set_hook(self._reduce)
+        # A method of `register_fsdp_forward_method` runs no hooks, but looks this one up.
+        replace(self._state, "_pre_forward", lambda own: functools.partial(self._begin_method, own))
         for module in modules:
             vars(module)["_lasgd_hooks"] = self  # a compiled module would forward an assignment
             module.register_forward_pre_hook(self._before_forward, prepend=True)
@@ -198,6 +202,13 @@ class _ShardedModule:
         # Activation checkpointing repeats forward passes within the backward pass.
         if torch._C._current_graph_task_id() == -1:
             self.root._wait_forward()
+
+    @torch._disable_dynamo
+    def _begin_method(self, original: Callable, module: nn.Module, *arguments: Any) -> Any:
+        if not torch.is_grad_enabled():
+            looks.wait_look(module, looks.Look.SHARED)
+        self._before_forward()
+        return original(module, *arguments)
 
     def _wait_forward(self) -> None:
         grid = self._grid

@@ -25,6 +25,7 @@ from lasgd.ddp.checks.own_shards import OwnShards
 from lasgd.ddp.checks.private_shards import MarkingAttribute
 from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.pauses import looks
 from lasgd.ddp.wrappers import zero_checkpoints, zero_writes
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
@@ -69,6 +70,7 @@ def install(deepspeed: Any) -> None:
     replace(deepspeed, "initialize", lambda own: _with_arguments(deepspeed, own, _initialize))
     init = deepspeed.zero.Init
     replace(init, "__init__", lambda own: _with_arguments(deepspeed, own, _construct_init))
+    replace(deepspeed.utils, "safe_get_full_fp32_param", looks.reading)
     zero_writes.install(deepspeed)
 
 
