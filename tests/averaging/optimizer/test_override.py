@@ -188,6 +188,15 @@ def test_a_parameter_has_no_outer_momentum_once_it_is_frozen():
     assert [override.outer_momentum_of(each) for each in (frozen, trained)] == [0, 0.75]
 
 
+def test_an_alias_of_a_parameter_with_new_memory_has_its_outer_momentum_after_a_step():
+    weight, optimizer = made(torch.optim.AdamW, lr=0.1)
+    override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
+    weight.data = weight.data.clone()
+    override.outer_momentum_of(weight.detach())
+    stepped(weight, optimizer)
+    assert override.outer_momentum_of(weight.detach()) == 0.75
+
+
 def test_moments_are_fitted_once_although_the_groups_have_changed():
     weights = [torch.nn.Parameter(torch.ones(2)) for _ in range(2)]
     optimizer = torch.optim.AdamW([{"params": [each]} for each in weights])

@@ -146,6 +146,7 @@ class HyperparameterOverride:
             return 0.0
         found = self._groups.get(id(parameter)) or self._groups.get(memory_key(parameter))
         if found is None:
+            self._group_sizes.clear()  # it has new memory, which the next step then registers
             return 0.0
         key, stepped_id = found
         return 0.0 if stepped_id in self._frozen.get(key, ()) else self._momenta.get(key, 0.0)
