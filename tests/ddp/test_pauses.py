@@ -154,6 +154,21 @@ def test_the_mean_meets_a_clamp_that_an_optimizer_applies_within_its_step(run):
     assert ranks[0].result["averaged"] > 45
 
 
+@smoke
+def test_a_pause_does_not_undo_the_steps_that_have_bypassed_the_wrapper(run):
+    ranks = run("trains_on_without_the_wrapper")
+    for rank in ranks:
+        assert rank.result["after"] < 0.9 * ranks[0].result["before"]
+        assert "stepped without a backward pass" in rank.output
+    assert common(ranks, "later") < ranks[0].result["after"]
+
+
+def test_the_weights_that_fsdp_unshards_are_the_mean(run):
+    ranks = run("unshards", TWO_EACH, WRAPPER="fsdp")
+    assert common(ranks, "seen")
+    assert ranks[0].result["averaged"] > 20
+
+
 @needs_deepspeed
 def test_the_master_weights_that_zero_hands_out_are_the_mean(run):
     ranks = run("reads_master_weights", WRAPPER="zero2")

@@ -262,6 +262,7 @@ def test_shards_that_a_load_has_assigned_are_averaged(run, machines, variables):
 def test_the_collectives_of_zero_are_not_taken_for_those_of_a_program_with_fsdp(run):
     first, second = (rank.result for rank in run("zero_beside_fsdp", MODERATE))
     assert first["digest"] == second["digest"]
+    assert first["ranks"] == 2
 
 
 # Unusual ways to call and to step

@@ -271,6 +271,24 @@ def clamps_within_its_step():
     return {"is_clamped": bool(weight.abs().max() <= 0.05), **counts()}
 
 
+def trains_on_without_the_wrapper():
+    """The first rank fine-tunes alone, and the second after only the first has paused."""
+    program = Program().train(20)
+    before = program.evaluate() if RANK == 0 else None
+    dist.barrier()
+    wrapper, program.model = program.model, program.module
+    after = program.train(40).evaluate()
+    program.model = wrapper
+    return {"before": before, "after": after, "later": program.train(30).evaluate()}
+
+
+def unshards():
+    program = Program()
+    output = program.module[4]
+    program.train(30).module.unshard()
+    return {"seen": fingerprint([output.weight]), **counts()}
+
+
 def reads_master_weights():
     program = Program()
     weight = program.module[0].weight

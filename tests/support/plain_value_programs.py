@@ -538,7 +538,10 @@ def zero_beside_fsdp():
     teacher = shard(mlp().requires_grad_(False))
     result(teacher)
     import_deepspeed()
-    return train_zero(zero_engine(zero_config(2), steps=40), 40)
+    engine = zero_engine(zero_config(2), steps=40)
+    return train_zero(engine, 40) | {
+        "ranks": summed(torch.ones(()), group=engine.data_parallel_group)
+    }
 
 
 def returns_to_exact_steps():

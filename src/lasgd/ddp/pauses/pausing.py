@@ -185,6 +185,9 @@ class Pauses:
     @torch.no_grad()
     def _wait_taken(self) -> bool:
         averager = self._averager
+        if self.board.is_outdated:
+            self._report("its optimizer has stepped without a backward pass through the wrapper")
+            return False
         written = self._find_written()
         if written is None:
             return False

@@ -133,6 +133,7 @@ class _ShardedModule:
             module.register_load_state_dict_post_hook(self._after_load)
             module.register_load_state_dict_pre_hook(self._before_load)
             replace(module, "set_all_reduce_hook", lambda _: self._set_program_hook)
+            replace(module, "unshard", lambda own: functools.partial(self._unshard, own))
             # PyTorch has renamed this method.
             for name in ("set_gradient_divide_factor", "set_reduce_scatter_divide_factor"):
                 replace(module, name, lambda _: self._set_divide_factor)
@@ -152,6 +153,11 @@ class _ShardedModule:
         """Stands in for `set_all_reduce_hook`, which would replace lasgd's hook."""
         self._program_hook = hook
         self._set_hook(self._reduce, **options)
+
+    @torch._disable_dynamo
+    def _unshard(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        looks.wait_look(None, looks.Look.SHARED)
+        return original(*args, **kwargs)
 
     def _set_divide_factor(self, factor: float) -> None:
         """Stands in for the method that sets the divisor of the gradients' sum over all ranks."""

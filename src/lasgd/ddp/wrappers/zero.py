@@ -36,7 +36,13 @@ MAY_RESIZE = "LASGD_MAY_RESIZE"
 """The environment variable that is 1 if the job may restart with another number of machines."""
 RELEASES = (0, 16), (0, 20)
 """The first and the last tested release. The adapter relies on names that are not public."""
-ENGINE_NAMES = ("mpu", "dp_world_size", "save_zero_checkpoint", "save_non_zero_checkpoint")
+ENGINE_NAMES = (
+    "mpu",
+    "data_parallel_group",
+    "dp_world_size",
+    "save_zero_checkpoint",
+    "save_non_zero_checkpoint",
+)
 OPTIMIZER_NAMES = ("step", "has_overflow", "averaged_gradients", "_global_grad_norm")
 
 UNSUPPORTED = {
@@ -223,6 +229,7 @@ def _initialize_within_machine(
     _require_attributes(engine, optimizer)
     # Batches, counts and data loaders keep referring to all ranks.
     engine.mpu = None
+    engine.data_parallel_group = groups._get_data_parallel_group()
     engine.dp_world_size = dist.get_world_size()
     engine._config.train_batch_size = plain.train_batch_size
     settings["train_batch_size"] = plain.train_batch_size
