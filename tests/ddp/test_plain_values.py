@@ -243,6 +243,13 @@ def test_an_optimizer_that_is_regrouped_or_initialized_again_is_averaged(run):
     assert first["averaged"][-1] > 100
 
 
+@pytest.mark.parametrize("variables", [{}, {"IS_SHARDED": "1"}], ids=str)
+def test_the_weights_that_a_new_optimizer_leaves_out_become_equal(run, variables):
+    first, second = (rank.result for rank in run("goes_on_with_its_head", **variables))
+    assert first["digest"] == second["digest"]
+    assert first["averaged"] > 45
+
+
 @pytest.mark.parametrize(
     ("machines", "variables"),
     [pytest.param(ONE_EACH, {"ON_FIRST_MACHINE": "1"}, marks=smoke), (TWO_EACH, {})],

@@ -467,6 +467,19 @@ def rebuilds_its_optimizer():
     return {key: [each[key] for each in results] for key in ("loss", "digest", "averaged")}
 
 
+def goes_on_with_its_head():
+    """Nothing looks at the model before a new optimizer leaves out its body."""
+    model = shard(mlp()) if "IS_SHARDED" in os.environ else DistributedDataParallel(mlp())
+    parameters = list(model.parameters())
+    for trained in (parameters, parameters[-2:]):
+        optimizer = torch.optim.AdamW(trained, 0.003)
+        for _ in range(30):
+            optimizer.zero_grad()
+            loss_of(model).backward()
+            optimizer.step()
+    return result(model)
+
+
 def assigns_trained_weights():
     """The load replaces the shards, of which only those of the first machine may be right."""
     model = shard(mlp())

@@ -78,7 +78,8 @@ class BackgroundAveraging:
         self._shards = _unwrap_shards(model)
         layout = FlatLayout(model, model.parameters())
         self.averaged = [slot.tensor() for slot in layout.slots]
-        cluster.wait_broadcast(self.averaged, "the weights", grid and grid.ranks)
+        equalized = self.averaged + _find_dropped(reductions, optimizers)
+        cluster.wait_broadcast(equalized, "the weights", grid and grid.ranks)
         peers = cluster.wait_new_peers(grid and grid.ranks)
         self.averager = averager = _wait_averager(cluster, peers, model, optimizers)
         self.link_share = LinkShare(cluster, peers, grid.row_size if grid else 1)
@@ -218,6 +219,13 @@ def _combine(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -
     model._parameters.update(averaged | local)
     model._ddp_params_and_buffers_to_ignore = list(local)
     return model
+
+
+def _find_dropped(reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]) -> list[Tensor]:
+    """Returns the tensors that earlier local steps may have left different, and none will mend."""
+    stepped = set(optimizer_parameters(optimizers))
+    drifted = (each for one in reductions if one.has_drifted for each in one.parameters)
+    return [local_tensor(each) for each in drifted if each not in stepped]
 
 
 def _unwrap_shards(model: Any) -> dict[str, Tensor]:
