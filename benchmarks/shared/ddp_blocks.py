@@ -108,10 +108,13 @@ def selftest_output(results: Mapping[str, Result]) -> str:
 
 def forecast(results: Mapping[str, Result]) -> str:
     """Tabulates the forecasts of `lasgd selftest --link` beside the speeds of real trainers."""
-    rows = [["trainer", "round trip, ms", "collectives per step", "forecast", "measured"]]
+    rows = [
+        ["trainer", "round trip, ms", "padding, s", "collectives per step", "forecast", "measured"]
+    ]
     for run in results["ddp_forecast"]["figures"]["runs"].values():
-        settings = [f"{run[key]:g}" for key in ("round_trip_ms", "collectives")]
-        speeds = [f"{run[key]:.2f}" for key in ("forecast", "measured")]
+        settings = [f"{run[key]:g}" for key in ("round_trip_ms", "padding_s", "collectives")]
+        extremes = f"({min(run['all']):.2f} to {max(run['all']):.2f})"
+        speeds = f"{run['forecast']:.2f}", f"{run['measured']:.2f} {extremes}"
         rows.append([TRAINER_LABELS[run["trainer"]], *settings, *speeds])
     return table(rows)
 
