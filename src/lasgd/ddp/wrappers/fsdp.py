@@ -182,7 +182,8 @@ class _ShardedModule:
         # The program may have assigned other shards, which FSDP records only at its first pass.
         sharded: Iterable[Any] = filter(is_dtensor, self._modules.parameters())
         own = (each for each in sharded if each.device_mesh == self._grid.mesh)
-        self._grid.wait_first_machine(each for each in own if each not in skipped)
+        if shards := [each for each in own if each not in skipped]:
+            self._grid.wait_first_machine(shards)
 
     def read_shards(self) -> list[Tensor]:
         """Returns the shards of the whole model, without the parameters that FSDP ignores."""
