@@ -143,7 +143,8 @@ class WriteMonitor:
         if slot.name in self._replica.counters.written_parameters:
             consequence = (
                 "such changes are averaged like steps, and those parameters get no outer momentum. "
-                "Apply a mask or a clamp again after the run, and do not load into such tensors"
+                "Under lasgd.attach, apply a mask or a clamp again after the run, and do not load "
+                "into such tensors"
             )
         else:
             consequence = (
