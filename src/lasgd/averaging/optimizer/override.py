@@ -106,7 +106,7 @@ class HyperparameterOverride:
         self._originals: dict[Optimizer, list[tuple[dict[str, Any], _Rate]]] = {}
         # The outer momentum that suits the latest step of each group.
         self._momenta: dict[_GroupKey, float] = {}
-        # The ids of the parameters that this step has left frozen, which must stop moving.
+        # The ids of the parameters that were frozen in the latest step, and get no outer momentum.
         self._frozen: dict[_GroupKey, set[int]] = {}
         # The group and the id of each parameter, under both its id and its memory key.
         self._groups: dict[Hashable, tuple[_GroupKey, int]] = {}
@@ -444,7 +444,9 @@ def _moment_factor(user_beta: float, local_beta: float) -> float:
 
 
 def _scale_first_moments(optimizer: Optimizer, parameters: Sequence[Tensor], factor: float) -> None:
-    for parameter in parameters if factor != 1 else ():
+    if factor == 1:
+        return
+    for parameter in parameters:
         moment = optimizer.state.get(parameter, {}).get("exp_avg")
         values = local_tensor(moment) if isinstance(moment, Tensor) else None
         # A quantized moment stays as it is.

@@ -138,7 +138,8 @@ class OptimizerWatch:
             record.structure = structure
             record.is_wrapped = bool(select(self._parameters(), [optimizer]))
             self._has_changed |= record.is_wrapped
-        record.stepped_pass = self.passes  # its wrapper may yet return to the training
+        # Also without a wrapper, since an older one may return, whose state must then be equalized.
+        record.stepped_pass = self.passes
         if not record.is_wrapped:  # such as the one that ZeRO steps within a step of ours
             return None
         if self.passes and not self._stepped_pass:
@@ -441,7 +442,10 @@ def _overlaps(optimizer: Optimizer, optimizers: Sequence[Optimizer]) -> bool:
 
 
 def _may_step_copies(parameters: Sequence[Tensor], optimizers: Sequence[Optimizer]) -> bool:
-    """Copies would take local steps, and a return to exact steps could not make them equal."""
+    """Returns whether the optimizers may have master copies in place of some `parameters`.
+
+    Those would take local steps, and a return to exact steps could not make them equal.
+    """
     own = set(parameters)
     stepped = set(optimizer_parameters(optimizers))
     return any(each.requires_grad for each in stepped - own) and bool(own - stepped)
