@@ -160,13 +160,15 @@ def test_a_round_that_overwrites_the_mean_and_returns_its_update_gives_the_same_
     made = sharing.latest_mean.values
     for _ in range(12):
         for _ in range(2):
-            means = torch.randn(6, generator=draw, dtype=torch.float64)
+            # With whole numbers, both orders of the additions are exact.
+            means = torch.randint(-99, 100, (6,), generator=draw).double()
             for replica in (alone, sharing):
                 fragment = replica.next_fragment()
                 sent = replica.snapshot(fragment)
                 part = slice(fragment.begin, fragment.end)
                 if replica is sharing:
                     update = means[part] - made[part]
+                    sent.values.sub_(made[part])
                     outcome = AllReduceResult(
                         made[part].copy_(means[part]),
                         add_update=lambda target, momenta, update=update: target.add_(

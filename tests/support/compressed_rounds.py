@@ -45,6 +45,7 @@ class Ranks:
         segments: int = 1,
         momenta: Sequence[tuple[int, float]] = (),
         decay: float = 0.0,
+        scales: Sequence[tuple[int, int, float]] = (),
     ) -> None:
         """Runs a round on `models` (ranks, elements), and corrects in place each row that has a
         weight.
@@ -55,7 +56,7 @@ class Ranks:
         values = models * has_weight
         rounds = []
         for each, row, weight in zip(self.all_reduces, values, weights, strict=True):
-            sent = AllReduceInput(row, weight, begin, momenta=momenta, decay=decay)
+            sent = AllReduceInput(row, weight, begin, momenta=momenta, scales=scales, decay=decay)
             rounds.append(each.encode(self.codec, sent, owners))
         blocks = rounds[0].blocks
         self.rows = [each.rows(blocks) for each in rounds]
@@ -74,6 +75,8 @@ class Ranks:
                     self.tamper("gather", k, row.copy_(reduced[k]))
         for each in rounds:
             each.check_gathered()
+        part = slice(begin, begin + models.shape[1])
+        previous = self.latest[part].clone()
         for each in rounds:
             each.finish()
-        models += (self.latest[begin : begin + models.shape[1]] - values) * has_weight
+        models += (self.latest[part] - previous - values) * has_weight

@@ -188,7 +188,7 @@ class CompressingReducer(Reducer):
         if codec.name == "sparse":
             # This codec leaves out the model's buffers, because it could make a variance negative.
             parameters = sent.values.numel() - sent.buffers
-            sent = replace(sent, values=sent.values[:parameters])
+            sent = replace(sent, values=sent.values[:parameters], buffers=0)
         if not sent.values.numel():
             return None
         capacity = self.replica.store.max_fragment_size

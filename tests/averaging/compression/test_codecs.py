@@ -155,6 +155,20 @@ def test_omitting_a_ranks_own_row_of_zeros_changes_no_value(name, monkeypatch):
     assert torch.equal(*models)
 
 
+@pytest.mark.parametrize("name", ["int8", "sparse3"])
+@pytest.mark.parametrize("owners", [[True] * 3, [True, False, True]])
+def test_the_size_of_a_tile_changes_no_value(name, owners, monkeypatch):
+    def average() -> Tensor:
+        models = randn(3, 5000)
+        options = {"momenta": [(900, 0.5), (5000, 0.0)], "scales": [(700, 3100, 8.0)], "decay": 0.1}
+        Ranks(name, 3, 5000).average(models, [1.0, 0.5, 0.0], owners, segments=2, **options)
+        return models
+
+    whole = average()
+    monkeypatch.setattr(codec_implementations, "CPU_TILE_SIZE", 600)
+    assert torch.equal(average(), whole)
+
+
 @pytest.mark.parametrize(("name", "rounds", "error"), [("int8", 8, 1e-9), ("sparse3", 100, 0.05)])
 def test_ranks_without_local_steps_converge_to_their_exact_mean(name, rounds, error):
     models, ranks = randn(4, 3000, dtype=torch.float64), Ranks(name, 4, 3000, torch.float64)

@@ -17,7 +17,8 @@ parameters and enters its next contribution (Seide et al., "1-Bit Stochastic Gra
 2014). The owner also subtracts the error of the mean, W (a - Q(g a) / g) / w_j. With g = 1, the
 weighted contributions thus sum to W m, and correcting each rank by m minus its contribution
 preserves the weighted sum of all replicas up to floating-point rounding. (A recovering rank has
-weight 0, so the error of a chunk that it owns is lost.)
+weight 0, so the error of a chunk that it owns is lost.) That correction is Q(g a) - q_j / w_j, so
+it follows from the codes, without a further pass over c or m (model/coded_correction.py).
 
 The gain g is 1 with a dense codec. With the sparse codec it is 1 / (1 - beta), and replaces outer
 momentum beta, which would amplify every update of the mean by that factor over later rounds. Error
@@ -161,13 +162,6 @@ class CompressedAllReduce:
         the heap.
         """
         values = sent.values
-        # The values become w_j (s_j - c). At weight 0 they are zero already.
-        if sent.weight:
-            values.sub_(self.latest[sent.begin : sent.begin + values.numel()])
-            if sent.weight != 1.0:
-                values.mul_(sent.weight)
-            _apply_scales(values, sent.scales)
-
         # There is one row of codes for each chunk that this rank sends, and one for each member
         # from which it receives.
         chunks = sum(owners)
@@ -236,6 +230,7 @@ class CompressedRound:
         self._codec = codec
         self._sent = sent
         self._values = sent.values
+        self._latest = all_reduce.latest[sent.begin : sent.begin + sent.values.numel()]
         self._position = all_reduce.members.index(all_reduce.rank)
 
         # The index of each member's chunk, or None if it owns none.
@@ -276,13 +271,33 @@ class CompressedRound:
         rows[self._values.numel() // block :].zero_()  # instead of stale padding
 
         own_chunk = self._chunks[self._position]
-        if own_chunk is None:
-            self._encode(self._values, rows, 0)
-        else:
+        all_blocks = range(len(rows))
+        parts = [all_blocks]
+        if own_chunk is not None:
             begin = own_chunk * len(self.blocks)
-            end = begin + len(self.blocks)
-            self._encode(self._values[: begin * block], rows[:begin], 0)
-            self._encode(self._values[end * block :], rows[end:], end * block)
+            parts = [all_blocks[:begin], all_blocks[begin + len(self.blocks) :]]
+        for tile in itertools.chain.from_iterable(map(self._split, parts)):
+            values = self._subtract_mean(tile)
+            self._encode(values, rows[tile.start : tile.stop], tile.start * block)
+
+    def _split(self, blocks: range) -> list[range]:
+        """Cuts the fragment's `blocks` into tiles, which stay in a CPU's cache while in use."""
+        block = self._codec.block
+        used = range(blocks.start, min(blocks.stop, ceil_div(self._values.numel(), block)))
+        length = max(1, tile_size(self._values) // block)
+        return [used[first : first + length] for first in range(0, len(used), length)]
+
+    def _subtract_mean(self, blocks: range) -> Tensor:
+        """Turns the values in the fragment's `blocks` into w_j (s_j - c), and returns them."""
+        sent = self._sent
+        part = slice(blocks.start * self._codec.block, blocks.stop * self._codec.block)
+        values = self._values[part]
+        if sent.weight:  # otherwise they are zero already
+            values.sub_(self._latest[part])
+            if sent.weight != 1.0:
+                values.mul_(sent.weight)
+            _apply_scales(values, scales_within(sent.scales, part.start, values.numel()))
+        return values
 
     def _encode(self, values: Tensor, rows: Tensor, offset: int) -> None:
         """Encodes the `values` at `offset`, and overwrites them with what counts as sent."""
@@ -318,17 +333,24 @@ class CompressedRound:
         if self._codec.find_defect(host_received, total.numel()):
             self._raise_defect([(row, total.numel()) for row in host_received])
         received = self._to_device(host_received, self._received[:, part])
+        first = own_chunk * len(self.blocks) + blocks.start
+        for tile in self._split(range(first, first + len(blocks))):
+            self._reduce_tile(tile, received[:, tile.start - first : tile.stop - first], weight)
+        host_received[own_chunk].copy_(self._encoded[own_chunk, part], non_blocking=True)
+        if not self._fences.is_on_host:
+            self._fences.wait_side_stream()
+
+    def _reduce_tile(self, blocks: range, received: Tensor, weight: float) -> None:
+        total = self._subtract_mean(blocks)
         self._add_received(received, total, 1.0)
         total.div_(weight)
 
         # This leaves Q(g a) / g in `total`.
-        first_block = own_chunk * len(self.blocks) + blocks.start
-        offset = first_block * self._codec.block
+        offset = blocks.start * self._codec.block
         gains = self._gains(total, offset)
-        encoded = self._encoded[own_chunk, part]
         for run, gain in gains:
             run.mul_(gain)
-        self._encode(total, encoded, offset)
+        self._encode(total, self._encoded.flatten(0, 1)[blocks.start : blocks.stop], offset)
         for run, gain in gains:
             run.div_(gain)
 
@@ -336,9 +358,6 @@ class CompressedRound:
         # the other ranks. Decoding the incoming rows a second time saves a buffer.
         total.mul_(weight)
         self._add_received(received, total, -1.0)
-        host_received[own_chunk].copy_(encoded, non_blocking=True)
-        if not self._fences.is_on_host:
-            self._fences.wait_side_stream()
 
     def _add_received(self, received: Tensor, total: Tensor, factor: float) -> None:
         """Adds the other members' rows to `total`, each multiplied by `factor`."""
@@ -362,19 +381,18 @@ class CompressedRound:
     def finish(self) -> None:
         """Adds the gathered update to the latest mean.
 
-        Afterwards, the input's `values` hold what this rank has effectively sent.
+        Afterwards, the input's `values` hold what this rank has effectively sent: q_j / w_j for the
+        parameters, and c + q_j / w_j for the model's buffers.
         """
-        values = self._values
         sent = self._sent
-        latest = self._all_reduce.latest[sent.begin : sent.begin + values.numel()]
-        # The values become c + q_j / w_j, so this must precede the update of the latest mean c.
         if sent.weight:
             if sent.weight != 1.0:
-                values.div_(sent.weight)
-            _undo_scales(values, sent.scales)
-            values.add_(latest)
+                self._values.div_(sent.weight)
+            _undo_scales(self._values, sent.scales)
+            if sent.buffers:
+                self._values[-sent.buffers :].add_(self._latest[-sent.buffers :])
         self._to_device(self.gathered, self._update)
-        add_update(self._codec, self._update, latest, sent.scales)
+        add_update(self._codec, self._update, self._latest, sent.scales)
 
     def add_update(self, target: Tensor, momenta: Momenta) -> None:
         """Implements `AllReduceResult.add_update`, after `finish`."""

@@ -68,8 +68,8 @@ class AllReduceInput:
 
     values: Tensor
     """A flat tensor that is valid until the replica's next snapshot; on the CPU unless
-    `Replica.sends_from_device`. A compressed all-reduce overwrites it with the values that were
-    effectively sent."""
+    `Replica.sends_from_device`. A compressed all-reduce overwrites it with what was effectively
+    sent, which for parameters is a difference from the previous mean."""
     weight: float
     begin: int = 0  # the offset of the values in the flattened model
     is_gradient: bool = False  # otherwise the values are model weights

@@ -55,6 +55,7 @@ from lasgd.averaging.interface.requests import (
     Momenta,
 )
 from lasgd.averaging.interface.status import Health, RankCounters, RankRequestFlags
+from lasgd.averaging.model.coded_correction import add_coded_correction
 from lasgd.averaging.model.external_writes import ExternalWrites
 from lasgd.averaging.model.final_average import FinalAverage
 from lasgd.averaging.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule, FragmentCycle
@@ -322,6 +323,12 @@ class Replica:
                 self.fences.before_communicator_access()
                 self.writes.collect()
                 if self.writes.is_holding:  # m is a mean of the weights before the write
+                    momenta = []
+                elif sent.weight and outcome.add_update is not None:
+                    if latest is None or not latest.is_known(views):
+                        momenta = []
+                    own = self._own_momenta(momenta, sent, outcome, updating_share)
+                    add_coded_correction(entry, outcome, own)  # both terms at once
                     momenta = []
                 elif sent.weight:
                     entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)

@@ -93,7 +93,11 @@ class InMemoryAllReduce:
         buffer_mean = _exact_mean(buffers)
         add_update = None
         if encoded and not is_final:
-            inputs = [replace(sent, values=sent.values[:encoded]) for sent in contributions]
+            encoded_buffers = first.buffers - (size - encoded)
+            inputs = [
+                replace(sent, values=sent.values[:encoded], buffers=encoded_buffers)
+                for sent in contributions
+            ]
             add_update = self._exchange_encoded(codec, inputs).add_update
         end = first.begin + size
         for all_reduce in self._by_rank:
