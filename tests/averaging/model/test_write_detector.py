@@ -8,6 +8,7 @@ import simulated_device
 from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model import write_detector as fingerprints
 from lasgd.averaging.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule
+from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.model.write_detector import WriteDetector
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.averaging.update_rule.scales import AgreedScales
@@ -15,7 +16,7 @@ from simulated_devices import on_devices
 
 
 def written(detector: WriteDetector) -> list[str]:
-    return [slot.name for slots in detector.pop_writes() for slot in slots]
+    return [slot.name for write in detector.pop_writes() for slot in write.slots]
 
 
 def detected(write, dtype: torch.dtype = torch.float32) -> list[str]:
@@ -224,3 +225,30 @@ def test_few_copies_are_made_while_a_round_lasts_many_steps():
 
 def test_the_whole_model_is_copied_once_rounds_have_stopped():
     assert ALL_FRAGMENTS in copied_fragments([1, 1] + [0] * 15)
+
+
+@pytest.mark.parametrize(
+    ("name", "write", "needs_leader"),
+    [
+        ("bias", lambda values, start: values.clamp_(max=start + 0.004), False),
+        ("bias", lambda values, start: values.copy_(start), False),
+        ("bias", lambda values, start: values[0].add_(0.001), True),
+        ("bias", lambda values, start: values[0].sub_(0.011), True),
+        ("weight", lambda values, start: values.lerp_(start, 0.5), True),
+    ],
+    ids=["a clamp", "an undone step", "beyond the step", "before its start", "a large tensor"],
+)
+def test_only_a_write_that_shortens_the_step_of_a_small_tensor_is_a_part_of_that_step(
+    name, write, needs_leader
+):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(100, 100), nn.Linear(100, 200))
+    replica = Replica(model, RankCounters(1), keeps_mean=True)
+    detector = replica.writes.detector = WriteDetector(replica.layout)
+    values = getattr(model[0], name).data
+    start = values.clone()
+    values.add_(0.01)
+    detector.accept()
+    write(values, start)
+    detector.check()
+    assert replica.writes.find_pending() == ({f"0.{name}"} if needs_leader else set())

@@ -12,6 +12,9 @@ momentum and the gain of sparse rounds would amplify the difference.
    local steps, and it alone gets no outer momentum and no gain. Only if the first rule keeps
    applying, as for masks in buffers or loads of the model, all parameters lose them.
 
+A write that only shortens the latest step of a few small tensors is a part of that step. A clamp
+that is hit now and then would otherwise send the whole model each time.
+
 The first rule also applies to a write that is too late for the rounds. The final average leaves it
 out, and the leader then broadcasts the written tensors (elastic/loop/ending.py).
 
@@ -20,7 +23,7 @@ Unfreezing parameters counts as a write. See docs/explanation/external-writes.md
 
 import math
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import torch
 
@@ -29,7 +32,7 @@ from lasgd.averaging.interface.status import Health, RankCounters, RankRequestFl
 from lasgd.averaging.model.fragment_state import ResidualState
 from lasgd.averaging.model.fragment_store import FragmentStore
 from lasgd.averaging.model.recovery import Recovery
-from lasgd.averaging.model.write_detector import WriteDetector
+from lasgd.averaging.model.write_detector import Write, WriteDetector
 from lasgd.averaging.tensors.flat_layout import Section, TensorSlot
 
 REPEAT_STEPS = 10
@@ -76,11 +79,12 @@ class ExternalWrites:
         """Records the writes that the detector has found. Call it before using r or the copies."""
         if self.detector is None:
             return
-        for slots in self.detector.pop_writes():
-            self._record(slots, self.detector.ignored)
+        for write in self.detector.pop_writes():
+            self._record(write, self.detector.ignored)
 
-    def _record(self, slots: Sequence[TensorSlot], ignored: set[str]) -> None:
+    def _record(self, write: Write, ignored: set[str]) -> None:
         """Applies the two rules to the tensors of one write."""
+        slots = write.slots
         counters = self._counters
         # Averaging would mix old and new values, which is tolerable for a few parameters only.
         elements = sum(slot.end - slot.begin for slot in slots)
@@ -100,7 +104,8 @@ class ExternalWrites:
                 ignored.add(slot.name)
                 self.recurring.append(slot)
                 continue
-            written.append(slot.name)
+            if not (may_be_averaged and slot.name in write.shortened):
+                written.append(slot.name)
             if slot.name in counters.written_parameters and since_previous <= WINDOW_STEPS:
                 # Only now have the slower ranks, too, stopped amplifying this parameter.
                 if is_frequent or may_be_averaged:

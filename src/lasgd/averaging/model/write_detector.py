@@ -93,6 +93,13 @@ class Fingerprinter:
         has_changed = largest_changes > RELATIVE_TOLERANCE * largest_entries
         return list(itertools.compress(self.slots, has_changed))
 
+    def find_between(self, start: np.ndarray, end: np.ndarray, values: np.ndarray) -> set[str]:
+        """Returns the small tensors in which each of the `values` lies from `start` to `end`."""
+        is_between = (np.minimum(start, end) <= values) & (values <= np.maximum(start, end))
+        slots = itertools.compress(self.slots, np.minimum.reduceat(is_between, self._offsets[:-1]))
+        # The entries of a large tensor are not its elements.
+        return {slot.name for slot in slots if not _is_large(slot)}
+
     def measure(self, change: np.ndarray) -> np.ndarray:
         """Returns the length of each tensor's part in a difference of two fingerprints."""
         return np.sqrt(np.add.reduceat(np.square(change, dtype=np.float64), self._offsets[:-1]))
@@ -168,7 +175,15 @@ def _in_memory_order(tensor: Tensor) -> Tensor:
 
 class _Comparison(NamedTuple):
     source: Fingerprinter
-    values: devices.HostCopy  # (2, entries), of the earlier and the later fingerprint
+    values: devices.HostCopy  # (3, entries): before the latest step, after it, and at the check
+
+
+class Write(NamedTuple):
+    """What the script has changed between two steps."""
+
+    slots: list[TensorSlot]
+    shortened: set[str]
+    """The tensors in which it has at most taken back a part of the step, as a clamp does."""
 
 
 class WriteDetector:
@@ -193,6 +208,8 @@ class WriteDetector:
             self._num_ignored = len(self.ignored)
             watched = [slot for slot in self.layout.slots if slot.name not in self.ignored]
             self._fingerprinter = Fingerprinter(watched, self.layout)
+            self._accepted = self._fingerprinter.take()
+        self._before_step = self._accepted
         self._accepted = self._fingerprinter.take()
         self._versions = self._read_versions()
 
@@ -211,14 +228,17 @@ class WriteDetector:
             # No correction of the previous weights may be applied to the new ones.
             comparison.values.wait()
 
-    def pop_writes(self) -> Iterator[list[TensorSlot]]:
-        """Yields the changed tensors of each completed check that found a write. It never waits.
+    def pop_writes(self) -> Iterator[Write]:
+        """Yields the result of each completed check that has found a write. It never waits.
 
         Any thread may call it, but only one at a time.
         """
         while self._comparisons and self._comparisons[0].values.is_complete:
-            if slots := self._wait_compared(self._comparisons.popleft()):
-                yield slots
+            comparison = self._comparisons.popleft()
+            if slots := self._wait_compared(comparison):
+                yield Write(
+                    slots, comparison.source.find_between(*comparison.values.wait().numpy())
+                )
 
     def wait_changed(self) -> list[TensorSlot]:
         """Returns the tensors that the next `check` would find. Synchronizes."""
@@ -234,9 +254,10 @@ class WriteDetector:
         return [version for slot, version in versions if slot.section is not Section.BUFFER]
 
     def _begin_comparison(self, before: Tensor, after: Tensor) -> _Comparison:
-        return _Comparison(self._fingerprinter, devices.HostCopy(torch.stack([before, after])))
+        values = torch.stack([self._before_step, before, after])
+        return _Comparison(self._fingerprinter, devices.HostCopy(values))
 
     def _wait_compared(self, comparison: _Comparison) -> list[TensorSlot]:
-        changed = comparison.source.find_changed(*comparison.values.wait().numpy())
+        changed = comparison.source.find_changed(*comparison.values.wait().numpy()[1:])
         watched = [slot for slot in changed if slot.name not in self.ignored]
         return sorted(watched, key=lambda slot: slot.begin)
