@@ -80,7 +80,8 @@ class Pauses:
         self._averager = averager
         self._layout = layout
         self._node = next(node for node in cluster.nodes if cluster.rank in node)
-        self._has_reported = False
+        self._reported: set[str] = set()
+        self._is_ending = False
 
         self._pieces = layout.cut(math.ceil(layout.size / PIECE_ELEMENTS))
         copies = self._find_copies()
@@ -173,7 +174,7 @@ class Pauses:
             return not self._averager.has_started
         self._looks.is_inside = True
         try:
-            self._has_reported = True  # the program has not asked for the mean
+            self._is_ending = True
             self.wait_mean(is_shared=False)
             if self._wait_held(hands_over=False):
                 self.board.serve_late_clients()
@@ -309,8 +310,9 @@ class Pauses:
                     rows.view(targets[rows.slot]).copy_(part.view(rows.shape))
 
     def _report(self, problem: str) -> None:
-        if not self._has_reported:
-            self._has_reported = True
+        # At the end, the program has not asked for the mean.
+        if problem not in self._reported and not self._is_ending:
+            self._reported.add(problem)
             report(f"rank {self._rank} evaluates or saves its own replica, because {problem}")
 
 
