@@ -163,6 +163,11 @@ def test_a_pause_does_not_undo_the_steps_that_have_bypassed_the_wrapper(run):
     assert common(ranks, "later") < ranks[0].result["after"]
 
 
+def test_all_ranks_of_a_machine_keep_a_load_that_a_step_without_a_pass_has_followed(run):
+    early, trained, loaded = common(run("swaps_and_steps_without_gradients", (0, 0, 1)), "losses")
+    assert loaded == early > trained
+
+
 def test_the_weights_that_fsdp_unshards_are_the_mean(run):
     ranks = run("unshards", TWO_EACH, WRAPPER="fsdp")
     assert common(ranks, "seen")

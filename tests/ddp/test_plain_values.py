@@ -295,3 +295,33 @@ def test_a_wrapper_that_has_averaged_before_a_sharded_model_appeared_becomes_equ
     first, second = run("ddp_head_on_a_sharded_body")
     assert first.result["digest"] == second.result["digest"]
     assert "the weights of the ranks differ" not in first.output
+
+
+# Programs with several phases
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [
+        pytest.param({"PHASE": "LBFGS"}, marks=smoke),
+        {"PHASE": "LBFGS", "FINDS_UNUSED": "1"},
+        {"PHASE": "a sharded optimizer"},
+        {"PHASE": "optimizers in turns"},
+        {"PHASE": "three steps"},
+        {"PHASE": "join"},
+        {"PHASE": "a hook"},
+    ],
+    ids=str,
+)
+def test_a_second_phase_ends_with_one_model(run, variables):
+    results = [rank.result for rank in run("second_phase", machines=(0, 0, 1), **variables)]
+    plain = run("second_phase", None, (0, 0, 1), **variables)[0].result
+    assert len({each["digest"] for each in results}) == 1
+    assert results[0]["averaged"] > 30
+    assert results[0]["loss"] < 1.1 * plain["loss"]
+
+
+def test_a_wrapper_without_further_passes_becomes_equal_too(run):
+    first, second = (rank.result for rank in run("leaves_one_wrapper_idle"))
+    assert first["digest"] == second["digest"]
+    assert first["averaged"] > 30

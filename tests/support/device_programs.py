@@ -316,7 +316,7 @@ def sharded(library: str, steps: int = 20) -> dict:
         if step == steps - 5:
             costs = simulated_device.costs_by_line.copy()
             if lasgd.stats():
-                current_coordinator().allow_uneven_inputs()
+                current_coordinator().wait_exact_for_good("the test says so")
         losses.append((model(batch) - batch).square().mean())
         backward_and_step(losses[-1])
         time.sleep(0.005)

@@ -282,6 +282,17 @@ def trains_on_without_the_wrapper():
     return {"before": before, "after": after, "later": program.train(30).evaluate()}
 
 
+def swaps_and_steps_without_gradients():
+    """Lightning's weight averaging does that to update the running statistics."""
+    program = Program()
+    early = copy.deepcopy(program.train(10).module.state_dict())
+    losses = [program.evaluate(), program.train(30).evaluate()]
+    program.module.load_state_dict(early)
+    program.optimizer.zero_grad()
+    program.optimizer.step()
+    return {"losses": [*losses, program.evaluate()]}
+
+
 def unshards():
     program = Program()
     output = program.module[4]

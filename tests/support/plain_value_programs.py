@@ -17,8 +17,10 @@ import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard, register_fsdp_forward_method
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_
@@ -458,10 +460,7 @@ def rebuilds_its_optimizer():
 
     results = []
     for change in (regroup, reinitialize, lambda: optimizer.param_groups.pop(0), lambda: None):
-        for _ in range(30):
-            optimizer.zero_grad()
-            loss_of(model).backward()
-            optimizer.step()
+        take_steps(model, optimizer, 30)
         change()
         results.append(result(model.module))
     return {key: [each[key] for each in results] for key in ("loss", "digest", "averaged")}
@@ -472,12 +471,58 @@ def goes_on_with_its_head():
     model = shard(mlp()) if "IS_SHARDED" in os.environ else DistributedDataParallel(mlp())
     parameters = list(model.parameters())
     for trained in (parameters, parameters[-2:]):
-        optimizer = torch.optim.AdamW(trained, 0.003)
-        for _ in range(30):
-            optimizer.zero_grad()
-            loss_of(model).backward()
-            optimizer.step()
+        take_steps(model, torch.optim.AdamW(trained, 0.003), 30)
     return result(model)
+
+
+def take_steps(model, optimizer, steps):
+    for _ in range(steps):
+        optimizer.zero_grad()
+        loss_of(model).backward()
+        optimizer.step()
+
+
+def second_phase():
+    """An averaged training with AdamW is followed by the PHASE."""
+    model = DistributedDataParallel(mlp(), find_unused_parameters="FINDS_UNUSED" in os.environ)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.003)
+    take_steps(model, optimizer, 40)
+    inputs, labels = ddp_programs.batch(512)
+
+    def closure():
+        model.zero_grad()
+        loss = nn.functional.cross_entropy(model(inputs), labels)
+        loss.backward()
+        return summed(loss.detach()) / WORLD_SIZE
+
+    match os.environ["PHASE"]:
+        case "LBFGS":
+            search = {"line_search_fn": "strong_wolfe", "max_iter": 5}
+            torch.optim.LBFGS(model.parameters(), **search).step(closure)
+        case "a sharded optimizer":
+            sharded = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.003)
+            take_steps(model, sharded, 10)
+        case "optimizers in turns":
+            for each in [torch.optim.SGD(model.parameters(), 0.01, 0.9), optimizer] * 10:
+                take_steps(model, each, 1)
+        case "three steps":
+            take_steps(model, torch.optim.AdamW(model.parameters(), 0.003), 3)
+        case "join":
+            with model.join():
+                take_steps(model, optimizer, 5 * RANK)
+        case "a hook":
+            model.register_comm_hook(None, fp16_compress_hook)
+            take_steps(model, optimizer, 5)
+    return result(model.module)
+
+
+def leaves_one_wrapper_idle():
+    body, head = DistributedDataParallel(mlp(outputs=24)), DistributedDataParallel(mlp())
+    optimizer = torch.optim.AdamW([*body.parameters(), *head.parameters()], 0.003)
+    take_steps(nn.Sequential(body, head), optimizer, 40)
+    with head.join():
+        take_steps(head, optimizer, 3)
+    return result(nn.Sequential(body.module, head.module))
 
 
 def assigns_trained_weights():

@@ -206,7 +206,7 @@ def skipping_machine():
         is_exact = torch.tensor(float(step > 10 and not lasgd.stats()["lasgd/is_averaging"]))
         dist.all_reduce(is_exact)
         if is_exact:
-            ddp_programs.coordinator().allow_uneven_inputs()  # so that it stays exact
+            ddp_programs.coordinator().wait_exact_for_good("the test says so")
         if step == 30:
             return result(model)
 

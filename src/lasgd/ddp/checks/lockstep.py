@@ -198,6 +198,8 @@ class Status(NamedTuple):
     projections: Sequence[Projection] = ()
     reads_norm: bool = False
     """Whether the program may decide by the gradient's norm (norm_decisions.py)."""
+    is_change_synchronized: bool = False
+    """Whether the step of `has_changed` belongs to a pass, so that its whole node has taken it."""
     position: Position | None = None
     """Where a rank has made no progress for some time. Any rank may send that."""
 
@@ -292,6 +294,17 @@ class Lockstep:
 
         with self._changed:
             self._changed.wait_for(is_over, self.wait_timeout_s)
+
+    def wait_all_changed(self) -> bool:
+        """Returns whether all nodes report a synchronized change at this rank's point.
+
+        All ranks then ask this too, so they may react without the usual delay.
+        """
+        self.wait_caught_up()
+        with self._changed:
+            index = self._pending - 1
+            queues = self._queues.values()
+            return all(len(each) > index and each[index].is_change_synchronized for each in queues)
 
     def wait_compared(self, lead: int, timeout_s: float | None = None) -> list[dict[int, Status]]:
         """Waits until this rank is ahead by at most `lead` statuses. Raises PeerError.

@@ -3,12 +3,14 @@
 A DDP wrapper is never given the optimizers, so they are searched among all objects of the process.
 """
 
+import itertools
 import math
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+from zlib import crc32
 
 import torch
 from torch import Tensor
@@ -62,12 +64,14 @@ class OptimizerWatch:
         self,
         parameters: Callable[[], list[Tensor]],
         before_update: Callable[[], None],
+        before_change: Callable[[], None],
         on_step: Callable[[int], None],
         calls: CallLog,
     ):
         """`on_step` receives the number of steps that the optimizer has taken.
 
         `before_update` is called when any step begins, and again after its closure.
+        `before_change` is called before a step that the averaging is not prepared for.
         """
         self.passes = 0
         self.averaged: list[Optimizer] = []
@@ -81,8 +85,10 @@ class OptimizerWatch:
         """The same, but also within the closure."""
         self._parameters = parameters
         self._before_update = before_update
+        self._before_change = before_change
         self._on_step = on_step
         self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
+        self._orders = itertools.count(1)
         self._rates = StepRates()
         self._collectives = CollectiveWatch(lambda: self.is_averaging or self.has_shards, calls)
         self._steps = 0  # of the averaged optimizers
@@ -90,6 +96,7 @@ class OptimizerWatch:
         self._skips = SkipWatch(self._has_overflowed)
         self._stepped_pass = 0
         self._has_changed = False
+        self._has_changed_after_pass = False
         self._have_rates_differed = False
         self._resumed: Resumed | None = None
         self._unstepped: list[Tensor] = []
@@ -134,24 +141,32 @@ class OptimizerWatch:
         self._before_update()
         record = self._record(optimizer)
         structure = _read_structure(optimizer)
-        if record.structure != structure:
+        is_new = record.structure != structure
+        if is_new:
             record.structure = structure
             record.is_wrapped = bool(select(self._parameters(), [optimizer]))
-            self._has_changed |= record.is_wrapped
+        record.order = record.order or next(self._orders)
         # Also without a wrapper, since an older one may return, whose state must then be equalized.
         record.stepped_pass = self.passes
         if not record.is_wrapped:  # such as the one that ZeRO steps within a step of ours
             return None
+        if is_new or (self.is_averaging and optimizer not in self.averaged):
+            self._note_change()
         if self.passes and not self._stepped_pass:
             steps = max((float(each.get("step", 0)) for each in _states(optimizer)), default=0.0)
             self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
         self._stepped_pass = self.passes
         record.first_pass = record.first_pass or self.passes
-        self._has_changed |= self.is_averaging and optimizer not in self.averaged
         self._rates.before_step(optimizer)
         self.is_in_step = self.is_stepping = True
         args, kwargs = wrap_closure(args, kwargs, self._run_closure)
         return self._collectives.before_step(optimizer, args, kwargs) or (args, kwargs)
+
+    def _note_change(self) -> None:
+        if self.is_averaging and not self._has_changed:
+            self._before_change()
+        self._has_changed = True
+        self._has_changed_after_pass |= self.awaits_step
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         self.is_in_step = False
@@ -189,9 +204,11 @@ class OptimizerWatch:
             problem = self._find_problem(self.averaged)
         rates = list(map(total_lr, self.averaged))
         status = Status("pass", problem, rates, self._steps, self._has_changed, self._resumed)
-        self._has_changed = False
+        # This pass may also be that of a closure.
+        is_synchronized = self._has_changed_after_pass or (self._has_changed and self.is_stepping)
+        self._has_changed = self._has_changed_after_pass = False
         self._resumed = None
-        return status
+        return status._replace(is_change_synchronized=is_synchronized)
 
     def _watch_unstepped(self) -> None:
         for changed in self._watch.add_pass():
@@ -277,7 +294,7 @@ class OptimizerWatch:
         self.is_averaging = True
         self.unshare_rates()
         self._steps = 0
-        self._has_changed = False
+        self._has_changed = self._has_changed_after_pass = False
         for optimizer in optimizers:
             record = self._record(optimizer)
             record.structure = _read_structure(optimizer)
@@ -287,15 +304,27 @@ class OptimizerWatch:
         self._watch = ChangeWatch(lambda: self._unstepped, ())
         self._changes.clear()
 
-    def find_current(self, parameters: Sequence[Tensor]) -> list[Optimizer]:
-        """Returns the optimizers that update any of the `parameters` now."""
+    def find_current(self, parameters: Sequence[Tensor]) -> dict[str, Optimizer]:
+        """Returns the optimizers that update any of the `parameters` now, each under a label.
+
+        Optimizers of two ranks have the same label if they correspond to each other.
+        """
         stepped = [each for each, record in self._records.items() if record.stepped_pass]
-        return self._without_replaced(select(parameters, {*self.averaged, *stepped}))
+        current = self._without_replaced(select(parameters, {*self.averaged, *stepped}))
+        indices = {parameter: index for index, parameter in enumerate(parameters)}
+        labeled: dict[str, Optimizer] = {}
+        for optimizer in sorted(current, key=lambda each: self._record(each).order):
+            own = [indices.get(each) for each in optimizer_parameters([optimizer])]
+            label = f"{crc32(f'{type(optimizer).__name__} {own}'.encode()):x}"
+            twins = sum(each.startswith(label) for each in labeled)
+            labeled[f"{label} {twins}"] = optimizer
+        return labeled
 
 
 @dataclass
 class _Record:
     structure: list[Any] | None = None
+    order: int = 0  # of its first step among those of all optimizers, or 0
     is_wrapped: bool = False
     steps: int = 0
     first_pass: int = 0  # the passes before its first step, or 0
@@ -401,6 +430,8 @@ def agree(checks: Sequence[Check]) -> Check:
     for rank, check in enumerate(checks):
         if check.family_error:
             raise ConfigurationError(f"rank {rank}: {check.family_error}")
+    if joint.obstacle:  # optimizers that overlap or are sharded have no common order
+        return joint
     for rank, check in enumerate(checks):
         if check.families != checks[0].families:
             raise ConfigurationError(

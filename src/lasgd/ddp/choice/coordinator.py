@@ -6,6 +6,7 @@ coordinator for all its wrappers, because they share the link.
 
 import contextlib
 import gc
+import itertools
 import sys
 import threading
 import time
@@ -36,10 +37,11 @@ from lasgd.ddp.checks.unaveraged import sampled_checksum
 from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.choice.background import BackgroundAveraging, find_unsupported, unfrozen
 from lasgd.ddp.choice.decision import MIN_SHARE, Choice, Event, IterationTimer, State
-from lasgd.ddp.choice.equalizing import wait_first_state, wait_mean
+from lasgd.ddp.choice.equalizing import wait_equal_wrappers
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.first_replica import save_first_replica
+from lasgd.ddp.pauses import looks
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.errors import ConfigurationError
@@ -110,9 +112,15 @@ class Coordinator:
         self._has_new_pass = False
         self._has_explained = False
         self._reductions: list[Reduction] = []  # the wrappers of the current training
+        self._numbers = itertools.count()
         self.background: BackgroundAveraging | None = None
         self._optimizers = OptimizerWatch(
-            lambda: self._parameters, self._exchange.end_probe, self._on_step, self.calls
+            lambda: self._parameters,
+            self._exchange.end_probe,
+            # Such a step takes no part in the rounds, so it had better begin from the mean.
+            lambda: looks.wait_look(None, looks.Look.ALONE),
+            self._on_step,
+            self.calls,
         )
         self._recorder: Any = None
 
@@ -147,6 +155,7 @@ class Coordinator:
             self._reductions = []
             self._is_timer_outdated = True
         self._optimizers.forget_wrappers()
+        reduction.number = next(self._numbers)
         self._reductions.append(reduction)
         self._optimizers.has_shards = all(each.grid for each in self._reductions)
         weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
@@ -165,9 +174,15 @@ class Coordinator:
             self._optimizers.release()
             self.gradients = None
 
-    def allow_uneven_inputs(self) -> None:
-        """Makes the run exact, and stops comparing the passes of the ranks."""
-        self._move(Event.NEVER, "the program uses join() for uneven inputs")
+    def wait_exact_for_good(self, reason: str) -> None:
+        """Makes the run exact at once, and stops comparing the passes of the ranks. Collective."""
+        was_fixed = self._choice.state is State.FIXED
+        self._move(Event.NEVER, reason)
+        if self._choice.fallbacks and not was_fixed:
+            drifted = self._find_drifted()
+            wait_equal_wrappers(drifted, self._optimizers, self.cluster)
+            for reduction in drifted:
+                reduction.has_drifted = False
 
     def allow_capture(self) -> None:
         """Makes the run exact. Raises ConfigurationError if it has been averaged already."""
@@ -255,8 +270,12 @@ class Coordinator:
         lead = LEAD if self.background else timer.wrapper_count
         if self._passes <= FIRST_PASSES:
             lead = 0
-        self._lockstep.send(self._status(times, reduction))
+        status = self._status(times, reduction)
+        self._lockstep.send(status)
         with timer.waiting():
+            is_early = self.background and status.is_change_synchronized
+            if is_early and self._lockstep.wait_all_changed():
+                lead = 0
             compared = self._lockstep.wait_compared(lead)
         for statuses in compared:
             self._add_times(statuses)
@@ -454,8 +473,7 @@ class Coordinator:
         own = 0 if is_exempt else sampled_checksum(reduction.parameters)
         if len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1:
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
-            for each in self._reductions:
-                self._wait_equal_replicas(each)
+            wait_equal_wrappers(self._reductions, self._optimizers, self.cluster)
 
     def _wait_checked(self, reduction: Reduction) -> None:
         """Begins to average, unless the program is unsuitable on some rank."""
@@ -506,13 +524,15 @@ class Coordinator:
     def wait_equalized(self, reduction: Reduction) -> None:
         """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""
         self._kind = "switch"
+        # Other DDP wrappers may never make another pass. They remain marked all the same, since
+        # they may still step with a local gradient.
+        others = [] if reduction.grid else self._find_drifted()
+        wait_equal_wrappers([reduction, *others], self._optimizers, self.cluster)
         reduction.has_drifted = False
-        self._wait_equal_replicas(reduction)
 
-    def _wait_equal_replicas(self, reduction: Reduction) -> None:
-        wait_mean(reduction.parameters, reduction.grid)
-        for optimizer in self._optimizers.find_current(reduction.parameters):
-            wait_first_state(optimizer, self.cluster, reduction.grid)
+    def _find_drifted(self) -> list[Reduction]:
+        exact = (each for each in self._reductions if not (each.grid or each.is_averaged))
+        return [each for each in exact if each.has_drifted]
 
     def _stop_averaging(self) -> None:
         background, self.background = self.background, None

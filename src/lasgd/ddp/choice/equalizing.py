@@ -1,6 +1,6 @@
 """Makes the weights and the optimizer state of the replicas equal, for a return to exact steps."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -12,6 +12,8 @@ from torch.utils._pytree import tree_leaves
 
 from lasgd.averaging.optimizer.override import has_torch_step
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.ddp.checks.optimizers import OptimizerWatch
+from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.network.messaging.protocol import Label, require
 from lasgd.system.torch_distributed import local_tensor, plain_parts
@@ -21,6 +23,27 @@ BUCKET_BYTES = 2**26
 _Number = bool | int | float
 _Entries = dict[str, _Number | tuple[Label, bool, bool]]
 """By key, a number, or the dtype of a tensor, whether it is a scalar, and whether on the host."""
+
+
+def wait_equal_wrappers(
+    reductions: Iterable[Reduction], watch: OptimizerWatch, cluster: Cluster
+) -> None:
+    """Gives the wrappers their mean, and the first machine's optimizer state. Collective."""
+    numbered = {str(each.number): each for each in reductions}
+    for reduction in _wait_common(cluster, "the wrappers", numbered):
+        wait_mean(reduction.parameters, reduction.grid)
+        current = watch.find_current(reduction.parameters)
+        for optimizer in _wait_common(cluster, "the optimizers", current):
+            wait_first_state(optimizer, cluster, reduction.grid)
+
+
+def _wait_common[T](cluster: Cluster, what: str, labeled: Mapping[str, T]) -> list[T]:
+    """Returns the objects that all ranks have, in the same order on all.
+
+    A rank may have freed one earlier, or have an optimizer for its own share of the model.
+    """
+    rows = cluster.wait_gathered(what, list(labeled), list[Label])
+    return [labeled[label] for label in sorted(set(labeled).intersection(*rows))]
 
 
 def wait_mean(tensors: Iterable[Tensor], grid: Any = None, keeps_dtype: bool = False) -> None:

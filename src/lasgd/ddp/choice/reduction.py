@@ -30,6 +30,8 @@ class Reduction:
         parameters: list[Tensor],
     ):
         self.mode = mode
+        self.number = 0
+        """Its place among all wrappers of the program."""
         self.coordinator = coordinator
         self.handshake = handshake
         self.module = module

@@ -101,7 +101,8 @@ class Board:
         self._changed = threading.Condition()  # guards everything below, and `position`
         self._moved_s = self._needed_s = time.perf_counter()
         self._paused_at = 0
-        self._steps_since_mean = 0
+        self._steps = 0  # since the latest pass
+        self._has_stepped_since_mean = False
         self._wanted: set[int] = set()  # the positions whose mean is not held yet
         self._unreported: set[int] = set()  # those of which the sources await PASSED
         self._offers: dict[int, Extras] = {}  # of this rank or a client
@@ -119,7 +120,8 @@ class Board:
         """Records a pass, or with 0 a step."""
         with self._changed:
             self.position += passes
-            self._steps_since_mean += not passes
+            self._steps = 0 if passes else self._steps + 1
+            self._has_stepped_since_mean |= not passes
             self._moved_s = self._needed_s = time.perf_counter()
             self._report_passed()
             self._changed.notify_all()
@@ -128,11 +130,11 @@ class Board:
     def is_outdated(self) -> bool:
         """Whether the mean of this position lacks steps that have needed no pass.
 
-        One step may follow the pause of its own pass. Any others have bypassed the wrapper, and
+        The step of the pass itself may follow a pause. Any others have bypassed the wrapper, and
         they have no position, because the other ranks may never take them.
         """
         with self._changed:
-            return not self._find_missing() and self._steps_since_mean > 1
+            return not self._find_missing() and self._has_stepped_since_mean and self._steps > 1
 
     def announce(self, extras: Extras) -> None:
         """Tells all ranks that this one pauses."""
@@ -310,7 +312,7 @@ class Board:
 
     def _add_mean(self, source: int, mean: HeldMean) -> None:
         self._means[source] = mean
-        self._steps_since_mean = 0
+        self._has_stepped_since_mean = False
         if source == self._first_source:
             self._wanted = {each for each in self._wanted if each > mean.position}
             self._offers = {key: each for key, each in self._offers.items() if key in self._wanted}

@@ -6,7 +6,9 @@ data loader. The rest of lasgd is therefore imported only by the constructor.
 
 from __future__ import annotations
 
+import functools
 import inspect
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
 import torch
@@ -27,6 +29,7 @@ EXACT_ARGUMENTS = (
     "skip_all_reduce_unused_params",
 )
 """With these arguments, DDP reduces gradients in a way that lasgd cannot replace."""
+UNEVEN_INPUTS = "the program uses join() for uneven inputs"
 
 
 class _Base(TorchDDP):
@@ -111,8 +114,16 @@ class DistributedDataParallel(_Base):
     def join_hook(self, **kwargs: Any) -> Any:
         """Supports uneven inputs as PyTorch's class does. The run then uses exact DDP."""
         if self._reduction is not None:
-            self._reduction.coordinator.allow_uneven_inputs()
+            self._reduction.wait_exact_for_good(UNEVEN_INPUTS)
         return super().join_hook(**kwargs)
+
+    def register_comm_hook(self, state: object, hook: Callable) -> None:
+        """Registers a communication hook as PyTorch's class does. The run then uses exact DDP."""
+        if self._reduction is None or not self._reduction.has_hook:
+            super().register_comm_hook(state, hook)
+        else:  # a reducer takes only one hook, and has lasgd's
+            self._check_comm_hook(hook)
+            self._reduction.wait_hook_replaced(functools.partial(hook, state))
 
     def __getstate__(self) -> Any:
         # A copy, such as a moving average, is a plain DDP wrapper.

@@ -2,6 +2,7 @@
 
 import time
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -16,6 +17,8 @@ from lasgd.ddp.checks.unaveraged import read_buffer
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.ranks.handshake import Handshake
 from lasgd.system.devices import is_capturing
+
+HAS_HOOK = "the program has registered a communication hook"
 
 
 class DdpReduction(Reduction):
@@ -40,7 +43,9 @@ class DdpReduction(Reduction):
         hook = self._on_gradient
         self._handles = [each.register_post_accumulate_grad_hook(hook) for each in parameters]
         self._is_in_pass = False
-        self._has_hook = False
+        self.has_hook = False
+        """Whether lasgd's communication hook has been registered."""
+        self._program_hook: Callable[[dist.GradBucket], Future[Tensor]] | None = None
         self._bucket_sums: list[Tensor] = []
 
     @property
@@ -52,11 +57,21 @@ class DdpReduction(Reduction):
         """Returns why this wrapper cannot be averaged, or ""."""
         if obstacle := super().find_obstacle():
             return obstacle
-        if self.wrapper._get_ddp_logging_data().get("comm_hook"):
-            return "the program has registered a communication hook"
+        if self._program_hook or self.wrapper._get_ddp_logging_data().get("comm_hook"):
+            return HAS_HOOK
         if getattr(self.wrapper, "_use_python_reducer", False):
             return "the all-reduce is compiled into the backward pass"
         return ""
+
+    def wait_hook_replaced(self, hook: Callable[[dist.GradBucket], Future[Tensor]]) -> None:
+        """Lets the program's `hook` reduce the gradients from now on. Collective."""
+        self._program_hook = hook
+        self.wait_exact_for_good(HAS_HOOK)
+
+    def wait_exact_for_good(self, reason: str) -> None:
+        """Makes the run exact from now on. Collective."""
+        self.coordinator.wait_exact_for_good(reason)
+        self._use_group(self._world)  # under `join`, a rank reduces without a forward pass
 
     def find_buffers(self) -> dict[str, tuple[nn.Module, str]]:
         """Returns the buffers that DDP broadcasts, except those that must fit a rank's weights."""
@@ -88,17 +103,21 @@ class DdpReduction(Reduction):
         group = self.node_group or self._world
         if not torch.is_grad_enabled():
             return group
-        self._group = group
+        self._use_group(group)
         self._is_in_pass = False
-        if self._has_hook and wrapper.find_unused_parameters and not wrapper.static_graph:
-            # Such a reducer has an all-reduce of its own, for the parameters that were used.
-            wrapper.reducer._update_process_group(group)
 
         self.expects_pass |= wrapper.require_backward_grad_sync
         self.coordinator.begin_forward(self)
         if self.first_forward_s is None and self.expects_pass:
             self.first_forward_s = time.perf_counter()
         return group
+
+    def _use_group(self, group: Any) -> None:
+        self._group = group
+        wrapper = self.wrapper
+        if self.has_hook and wrapper.find_unused_parameters and not wrapper.static_graph:
+            # Such a reducer has an all-reduce of its own, for the parameters that were used.
+            wrapper.reducer._update_process_group(group)
 
     @torch._disable_dynamo  # a compiled training step also compiles what its backward pass calls
     def _on_gradient(self, parameter: Tensor) -> None:
@@ -116,10 +135,10 @@ class DdpReduction(Reduction):
         self.expects_pass = False
         self._is_in_pass = True
         self.coordinator.wait_pass(self, self.coordinator.timer)
-        # If averaging has just ended, this pass is still local, like its forward pass.
-        self._group = self.node_group or self._group
-        if self.node_group and not self._has_hook:
-            self._has_hook = True
+        # DDP has seen no gradient yet, so even this pass is exact if averaging has just ended.
+        self._use_group(self.node_group or self._world)
+        if self.node_group and not self.has_hook:
+            self.has_hook = True
             dist._register_comm_hook(self.wrapper.reducer, self, DdpReduction._reduce)
 
     @torch._disable_dynamo
@@ -130,6 +149,8 @@ class DdpReduction(Reduction):
                 self._wait_overflow_shared(bucket)
         elif self.has_drifted and bucket.is_last():  # all gradients have been computed
             self.coordinator.wait_equalized(self)
+        if self._program_hook:
+            return self._program_hook(bucket)
         if self._group.size() == 1:
             return noop_hook(None, bucket)
         with self.coordinator.timer.waiting():  # lasgd's backend completes the all-reduce here
