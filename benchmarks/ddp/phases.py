@@ -76,7 +76,7 @@ def time_phases(interface: str, model: Model, launcher: str | None, link: Link) 
             Path(folder),
             link,
             (2 if launcher else 1, 1),
-            {"SHARED": f"{folder}/shared"},
+            {"SHARED": f"{folder}/shared", "HAS_LAUNCHER": launcher or ""},
             uses_torchrun=launcher is not None,
             launcher_options=options,
         )

@@ -69,7 +69,7 @@ else:
         for module in (*model, model):
             fully_shard(module)
     optimizer = create_optimizer()
-    if interface == "attach" and os.environ["WORLD_SIZE"] != "1":
+    if interface == "attach" and os.environ["HAS_LAUNCHER"]:
         import lasgd
 
         averaging = lasgd.attach(model, optimizer, samples=10**9, batch_size=1)
