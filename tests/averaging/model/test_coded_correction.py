@@ -51,6 +51,13 @@ def test_parameters_and_buffers_get_the_same_correction(momentum, merges):
         effective = plain.snapshot(plain.next_fragment())
         effective.values.copy_(sent.values)
         effective.values[: -sent.buffers] += previous[: -sent.buffers]
+        for begin in (0, -7):
+            torch.testing.assert_close(
+                coded.read_correction(sent, outcome, begin),
+                plain.read_correction(effective, AllReduceResult(latest), begin),
+                rtol=0,
+                atol=1e-12,
+            )
         plain.correct(fragment, effective, AllReduceResult(latest.clone()), momentum)
         coded.correct(fragment, sent, outcome, momentum)
         for replica in (coded, plain) if merges else ():

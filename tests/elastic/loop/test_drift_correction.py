@@ -2,6 +2,8 @@
 one.
 """
 
+import functools
+
 import numpy as np
 import pytest
 import torch
@@ -56,8 +58,9 @@ def train(
             weighting.update((0, 1), table)
         sent = [replica.snapshot(replica.fragments[0]) for replica in replicas]
         mean = AllReduceResult((sent[0].values + sent[1].values) / 2)
-        for correction, replica in zip(corrections, replicas, strict=False):
-            correction.add_drift(replica.store.states[0].views, mean.values.detach)
+        for correction, replica, own in zip(corrections, replicas, sent, strict=False):
+            read = functools.partial(replica.read_correction, own, mean)
+            correction.add_drift(replica.store.states[0].views, read)
         for replica, own in zip(replicas, sent, strict=True):
             replica.correct(replica.fragments[0], own, mean)
             replica.merge()

@@ -53,6 +53,11 @@ def test_only_unlike_data_is_weighted_by_shard(is_unlike, slowdown, lr):
     assert train(is_unlike, slowdown, lr)[0] == [is_unlike] * 2
 
 
+@pytest.mark.parametrize("is_unlike", [True, False])
+def test_int8_rounds_show_whether_the_data_is_alike(is_unlike):
+    assert train(is_unlike, 1, wire="int8")[0] == [is_unlike] * 2
+
+
 @pytest.mark.parametrize("wire", ["auto", "sparse"])
 def test_the_classes_of_a_slow_rank_are_learned_by_default(wire):
     by_default, by_shard, by_samples = (

@@ -55,7 +55,7 @@ from lasgd.averaging.interface.requests import (
     Momenta,
 )
 from lasgd.averaging.interface.status import Health, RankCounters, RankRequestFlags
-from lasgd.averaging.model.coded_correction import add_coded_correction
+from lasgd.averaging.model.coded_correction import add_coded_correction, read_coded_correction
 from lasgd.averaging.model.external_writes import ExternalWrites
 from lasgd.averaging.model.final_average import FinalAverage
 from lasgd.averaging.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule, FragmentCycle
@@ -344,13 +344,17 @@ class Replica:
             if is_copy:
                 self.fences.wait_side_stream()  # the next round overwrites the source of that copy
 
-    def read_mean(self, sent: AllReduceInput, outcome: AllReduceResult) -> Tensor:
-        """Returns the mean of the current round without any gain. Call it before `correct`."""
+    def read_correction(self, sent: AllReduceInput, outcome: AllReduceResult, begin: int) -> Tensor:
+        """Returns m - s of the current round, without any gain. Call it before `correct`.
+
+        It covers the fragment's parameters from the offset `begin` on, which may be negative.
+        """
         assert outcome.values is not None
-        if outcome.is_sparse and self.latest_mean is not None:
-            views = self.store.states[self.cycle.position].views
-            return self.latest_mean.undo_update(views, outcome, sent.momenta)
-        return devices.to_device(outcome.values, self.store.residual.device)
+        views = self.store.states[self.cycle.position].views
+        if outcome.add_update is not None:
+            return read_coded_correction(views, sent, outcome)[begin:]
+        mean = outcome.values[: views.parameter_end][begin:]
+        return devices.to_device(mean, views.sent.device) - views.sent_parameters[begin:]
 
     def _own_momenta(
         self,

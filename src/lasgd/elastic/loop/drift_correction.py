@@ -83,23 +83,23 @@ class DriftCorrection(RunComponent):
             for variate, _ in list(self._states.values()):
                 variate.zero_()
 
-    def add_drift(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
+    def add_drift(self, views: FragmentViews, read_correction: Callable[[int], Tensor]) -> None:
         """Accumulates the distance between a snapshot and its mean, on the communicator thread."""
         if not self._weighting.corrects_drift:
             return
-        mean = get_mean()
+        correction = read_correction(0)
         cycle_steps = self._weighting.steps_per_round * len(self._replica.fragments)
         cycle_steps = max(MIN_CYCLE_STEPS, cycle_steps)
-        offset = views.fragment.begin  # of `mean` in the flat layout
+        offset = views.fragment.begin  # of `correction` in the flat layout
         for group in views.parameter_groups:
-            for rows, sent in zip(group.rows, group.sent, strict=True):
+            for rows in group.rows:
                 variate, lr = self._states.get(rows.slot.tensor(), (None, 0.0))
                 if variate is None or not lr:
                     continue
-                mean_rows = mean[rows.begin - offset : rows.end - offset].view_as(sent)
+                drift = correction[rows.begin - offset : rows.end - offset].view(rows.shape)
                 variate_rows = rows.view(real_view(variate))
                 variate_rows.mul_(DECAY)
-                drift = (mean_rows - sent).mul_(GAIN / (lr * cycle_steps))
+                drift.mul_(GAIN / (lr * cycle_steps))
                 variate_rows.add_(drift.to(variate_rows))
 
     def _before_step(

@@ -80,7 +80,7 @@ class ElasticRounds(Rounds):
         is_ordinary = request.sent.purpose is RoundPurpose.ORDINARY and not request.exact
         has_contributed = is_ordinary and request.sent.weight
         if has_contributed and isinstance(mean, AllReduceResult) and mean.values is not None:
-            self._observe_drift(partial(self.replica.read_mean, request.sent, mean))
+            self._observe_drift(partial(self.replica.read_correction, request.sent, mean))
         return mean
 
     def wait_final_confirmed(self) -> None:
@@ -110,12 +110,12 @@ class ElasticRounds(Rounds):
             self._record("round", begin_s, self.arrived_s)
         return mean
 
-    def _observe_drift(self, get_mean: Callable[[], Tensor]) -> None:
+    def _observe_drift(self, read_correction: Callable[[int], Tensor]) -> None:
         views = self.replica.store.states[self.replica.cycle.position].views
         if self.drift_correction is not None:
-            self.drift_correction.add_drift(views, get_mean)
+            self.drift_correction.add_drift(views, read_correction)
         if self._unlike_data is not None:
-            self._unlike_data.add_correction(views, get_mean)
+            self._unlike_data.add_correction(views, read_correction)
 
     def _follow_membership(self) -> None:
         """Passes on a change of the averaged parameters or of the members."""

@@ -40,7 +40,9 @@ class UnlikeDataWatch:
     def _has_requested(self) -> bool:
         return self._replica.counters.has_requested(RankRequestFlags.BY_SHARD)
 
-    def add_correction(self, views: FragmentViews, get_mean: Callable[[], Tensor]) -> None:
+    def add_correction(
+        self, views: FragmentViews, read_correction: Callable[[int], Tensor]
+    ) -> None:
         """Tests whether the corrections of this rank's rounds keep their direction."""
         steps = self._replica.counters.local_steps
         if self._has_requested or steps < self._next_step:
@@ -48,8 +50,7 @@ class UnlikeDataWatch:
         if views.fragment is not self._tested_fragment():
             return
         self._next_step = steps + TEST_INTERVAL_STEPS
-        mean = get_mean()[: views.parameter_end]
-        correction = mean[-TESTED_ELEMENTS:] - views.sent_parameters[-TESTED_ELEMENTS:]
+        correction = read_correction(-TESTED_ELEMENTS)
         if self._test.add(correction.sign().cpu().numpy()):
             self._request("this rank's data seems unlike that of the others")
 
