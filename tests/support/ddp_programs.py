@@ -244,7 +244,6 @@ def clipped_sgd_with_a_clamp():
         nn.utils.clip_grad_norm_(training.model.parameters(), 0.1)
         training.optimizer.step()
         training.schedule.step()
-        # A clamp that binds only now and then would cost a recovery, depending on the timing.
         training.model.module[-1].bias.data.clamp_(-0.001, 0.001)
     return training.result()
 

@@ -252,3 +252,20 @@ def test_only_a_write_that_shortens_the_step_of_a_small_tensor_is_a_part_of_that
     write(values, start)
     detector.check()
     assert replica.writes.find_pending() == ({f"0.{name}"} if needs_leader else set())
+
+
+def test_a_large_write_needs_no_leader_once_clamps_show_that_it_recurs():
+    model = nn.Sequential(nn.Linear(100, 100))
+    replica = Replica(model, RankCounters(1), keeps_mean=True)
+    detector = replica.writes.detector = WriteDetector(replica.layout)
+    bias = model[0].bias.data.fill_(1.0)
+    detector.accept()
+    pending = []
+    for _ in range(3):
+        bias.add_(0.01)
+        replica.counters.local_steps += 1
+        detector.accept()
+        bias.clamp_(max=0.5)
+        detector.check()
+        pending.append(replica.writes.find_pending())
+    assert pending == [{"0.bias"}, {"0.bias"}, set()]

@@ -104,7 +104,9 @@ class ExternalWrites:
                 ignored.add(slot.name)
                 self.recurring.append(slot)
                 continue
-            if not (may_be_averaged and slot.name in write.shortened):
+            # While an earlier write is pending, this one must count, to show that it recurs.
+            is_part_of_step = may_be_averaged and slot.name in write.shortened and not self.pending
+            if not is_part_of_step:
                 written.append(slot.name)
             if slot.name in counters.written_parameters and since_previous <= WINDOW_STEPS:
                 # Only now have the slower ranks, too, stopped amplifying this parameter.
