@@ -79,9 +79,11 @@ def train(
         optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=0.9)
         config = lasgd.AveragingConfig(wire=wire, transport="zeromq")
         run = machine.folder if saves else None
-        averaging = lasgd.attach(
-            model, optimizer, samples=steps * len(step_s), batch_size=1, config=config, run=run
-        )
+        # Gradients without noise give the faster rank the same correction in every round, which
+        # the default weighting would sooner or later take for unlike data.
+        settings = {"config": config, "run": run, "weighting": "samples"}
+        samples = steps * len(step_s)
+        averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=1, **settings)
         rank = Rank(machine, model, optimizer, averaging)
         started(rank)
         with averaging:

@@ -92,7 +92,7 @@ def test_the_report_of_a_killed_test_says_how_far_it_has_come(tmp_path):
         while " 2 of 13: " not in program.output:
             assert time.perf_counter() < deadline_s, program.output
             time.sleep(0.05)
-        for process in psutil.Process().children(recursive=True):
+        for process in psutil.Process(program.pid).children(recursive=True):
             with contextlib.suppress(psutil.NoSuchProcess):  # it has died with its parent
                 if "selftest" in " ".join(process.cmdline()):
                     process.kill()

@@ -113,7 +113,7 @@ DEFECTS = {
         needs_device=True,
     ),
     "a fallback that leaves the replicas apart": Defect(
-        "lasgd.ddp.choice.coordinator.wait_mean",
+        "lasgd.ddp.choice.equalizing.wait_mean",
         keep_own_weights,
         r"FAILED on ranks 0, 1 \(a fallback to exact DDP\): the replicas differ",
     ),
