@@ -154,6 +154,17 @@ def test_momentum_of_both_that_nobody_means_is_refused():
     own_outer_step.check_momentum(0.9)
 
 
+class UncodedUpdate:
+    def __init__(self, values):
+        self.values = values
+
+    def tiles(self, like):
+        return [slice(0, len(like))]
+
+    def add_to(self, target, factors, begin):
+        target.add_(self.values, alpha=factors[0][1])
+
+
 def test_a_round_that_overwrites_the_mean_and_returns_its_update_gives_the_same_momentum():
     draw = torch.Generator().manual_seed(0)
     alone, sharing = replica_with([0.0] * 6, fragments=2), replica_with([0.0] * 6, fragments=2)
@@ -167,14 +178,9 @@ def test_a_round_that_overwrites_the_mean_and_returns_its_update_gives_the_same_
                 sent = replica.snapshot(fragment)
                 part = slice(fragment.begin, fragment.end)
                 if replica is sharing:
-                    update = means[part] - made[part]
+                    update = UncodedUpdate(means[part] - made[part])
                     sent.values.sub_(made[part])
-                    outcome = AllReduceResult(
-                        made[part].copy_(means[part]),
-                        add_update=lambda target, momenta, update=update: target.add_(
-                            update, alpha=momenta[0][1]
-                        ),
-                    )
+                    outcome = AllReduceResult(made[part].copy_(means[part]), update=update)
                     replica.correct(fragment, sent, outcome, 0.5)
                 else:
                     replica.correct(fragment, sent, AllReduceResult(means[part].clone()), 0.5)

@@ -29,13 +29,14 @@ def average(sent: AllReduceInput, other: torch.Tensor, latest: torch.Tensor) -> 
         torch._foreach_copy_(rows[rank].incoming, [sender.outgoing[rank] for sender in rows])
         each.reduce([1.0, 1.0], each.blocks)
     rows[0].gathered[1].copy_(rows[1].gathered[1])
-    rounds[0].finish()
-    return AllReduceResult(latest, add_update=rounds[0].add_update)
+    return AllReduceResult(latest, update=rounds[0].finish())
 
 
 @pytest.mark.parametrize("merges", [True, False], ids=["merged each round", "piled up"])
 @pytest.mark.parametrize("momentum", [0.0, 0.5])
-def test_parameters_and_buffers_get_the_same_correction(momentum, merges):
+@pytest.mark.parametrize("tile_size", [256, 2**19])
+def test_parameters_and_buffers_get_the_same_correction(momentum, merges, tile_size, monkeypatch):
+    monkeypatch.setattr("lasgd.averaging.compression.codecs.CPU_TILE_SIZE", tile_size)
     (coded_model, coded), (plain_model, plain) = create_replica(), create_replica()
     latest = coded.parameters(coded.latest_mean.values)
     for _ in range(3):
@@ -51,7 +52,7 @@ def test_parameters_and_buffers_get_the_same_correction(momentum, merges):
         effective = plain.snapshot(plain.next_fragment())
         effective.values.copy_(sent.values)
         effective.values[: -sent.buffers] += previous[: -sent.buffers]
-        for begin in (0, -7):
+        for begin in (0, -7, -300, -5000):
             torch.testing.assert_close(
                 coded.read_correction(sent, outcome, begin),
                 plain.read_correction(effective, AllReduceResult(latest), begin),

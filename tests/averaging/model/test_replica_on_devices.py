@@ -16,7 +16,7 @@ from torch import nn
 
 import simulated_device
 from lasgd.averaging.compression.codecs import find_codec
-from lasgd.averaging.compression.compressed_all_reduce import add_update
+from lasgd.averaging.compression.coded_update import CodedUpdate
 from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
 from lasgd.averaging.interface.status import HEADER_COLUMNS, RankCounters, RankStatusField
 from lasgd.averaging.model.replica import Replica
@@ -260,8 +260,8 @@ def test_the_latest_mean_does_not_depend_on_the_rounding_of_a_device(device):
             codec = find_codec(name)
             codes = torch.zeros(-(-layout.size // codec.block), codec.block_bytes).byte()
             codec.encode(update * (initial != 1e-40), codes)
-            add_update(codec, codes[None].to(where), mean, [(10_000, 20_000, 2.0**-7)])
-            add_update(codec, codes[None].to(where), mean, [])
+            CodedUpdate(codec, codes[None].to(where), [(10_000, 20_000, 2.0**-7)]).add_to(mean)
+            CodedUpdate(codec, codes[None].to(where)).add_to(mean)
         return mean.cpu().view(torch.int32)
 
     assert torch.equal(compute_mean(device), compute_mean(CPU))

@@ -2,5 +2,6 @@
 
 controller              chooses the wire format from the measured rounds
 codecs                  the wire formats
+coded_update            decodes the update of the mean
 compressed_all_reduce   the arithmetic of a compressed round, with error feedback
 """

@@ -35,7 +35,7 @@ split among the other ranks (`RoundFormat.owners`).
 Parameters whose updates are far smaller or larger than those of their neighbours are multiplied by
 a power of two before Q, and divided by it afterwards (scales.py).
 
-Only m must be equal on all ranks. `add_update` computes it with exact products and single
+Only m must be equal on all ranks. `CodedUpdate` computes it with exact products and single
 additions, whose results IEEE 754 prescribes. Everything else is computed by one rank only, so
 its device may divide, fuse and sum as it likes.
 """
@@ -53,71 +53,24 @@ from lasgd.averaging.compression.codecs import (
     ceil_div,
     tile_size,
 )
-from lasgd.averaging.interface.requests import AllReduceInput, Momenta
+from lasgd.averaging.compression.coded_update import (
+    CodedUpdate,
+    apply_scales,
+    scales_within,
+    undo_scales,
+)
+from lasgd.averaging.interface.requests import AllReduceInput
 from lasgd.averaging.tensors.stream_fences import StreamFences
 from lasgd.errors import PeerError
-
-Scales = Sequence[tuple[int, int, float]]
-"""The first offset, the end offset and the factor of each range that is rescaled."""
 
 MIN_OMITTED_ELEMENTS = 2**15
 """The size of a chunk from which a CPU skips decoding the owner's row of zeros. Decoding that row
 would take longer than the extra call of the codec."""
-MIN_TILES = 4
-"""A GPU decodes a rescaled update in at least this many parts, to save memory."""
 
 
 def chunk_blocks(codec: Codec, elements: int, owners: int) -> int:
     """Returns the number of blocks in each chunk when `owners` ranks reduce `elements` values."""
     return ceil_div(elements, owners * codec.block)
-
-
-def scales_within(scales: Scales, begin: int, elements: int) -> Scales:
-    """Returns the `scales` within a range, with offsets that are relative to it."""
-    return [
-        (max(0, first - begin), last - begin, factor)
-        for first, last, factor in scales
-        if first < begin + elements and begin < last
-    ]
-
-
-def add_update(
-    codec: Codec, codes: Tensor, target: Tensor, scales: Scales, factors: Scales = ()
-) -> None:
-    """Adds an encoded update to `target` in place, and undoes its `scales`.
-
-    `codes` has the shape (1, blocks, bytes per block). `factors` cover `target`, if there are any,
-    and multiply the update.
-    """
-    if not scales and len(factors) <= 1:
-        codec.add_decoded(codes, target, [factors[0][2] if factors else 1.0])
-        return
-    # Other threads read the mean, so it cannot be rescaled in place. Tiles limit the memory of the
-    # decoded update.
-    elements = tile_size(target)
-    if not target.is_cpu:
-        elements = min(elements, ceil_div(target.numel(), MIN_TILES))
-    tile_blocks = ceil_div(elements, codec.block)
-    memory = torch.empty_like(target[: tile_blocks * codec.block])
-    for index, tile in enumerate(target.split(tile_blocks * codec.block)):
-        first_block = index * tile_blocks
-        # Only a negative zero leaves the bits of every number unchanged.
-        update = memory[: tile.numel()].fill_(-0.0)
-        codec.add_decoded(codes[:, first_block : first_block + tile_blocks], update)
-        _undo_scales(update, scales_within(scales, first_block * codec.block, tile.numel()))
-        _apply_scales(update, scales_within(factors, first_block * codec.block, tile.numel()))
-        tile.add_(update)
-
-
-def _apply_scales(values: Tensor, scales: Scales) -> None:
-    if scales:
-        parts = [values[begin:end] for begin, end, _ in scales]
-        torch._foreach_mul_(parts, [factor for _, _, factor in scales])
-
-
-def _undo_scales(values: Tensor, scales: Scales) -> None:
-    # The factors are powers of two, so their reciprocals are exact.
-    _apply_scales(values, [(begin, end, 1 / factor) for begin, end, factor in scales])
 
 
 class CompressedAllReduce:
@@ -296,7 +249,7 @@ class CompressedRound:
             values.sub_(self._latest[part])
             if sent.weight != 1.0:
                 values.mul_(sent.weight)
-            _apply_scales(values, scales_within(sent.scales, part.start, values.numel()))
+            apply_scales(values, scales_within(sent.scales, part.start, values.numel()))
         return values
 
     def _encode(self, values: Tensor, rows: Tensor, offset: int) -> None:
@@ -378,8 +331,8 @@ class CompressedRound:
             rows.append((self._host_received[chunk or 0], elements))
         self._raise_defect(rows)
 
-    def finish(self) -> None:
-        """Adds the gathered update to the latest mean.
+    def finish(self) -> CodedUpdate:
+        """Adds the gathered update to the latest mean, and returns it until the next round.
 
         Afterwards, the input's `values` hold what this rank has effectively sent: q_j / w_j for the
         parameters, and c + q_j / w_j for the model's buffers.
@@ -388,21 +341,13 @@ class CompressedRound:
         if sent.weight:
             if sent.weight != 1.0:
                 self._values.div_(sent.weight)
-            _undo_scales(self._values, sent.scales)
+            undo_scales(self._values, sent.scales)
             if sent.buffers:
                 self._values[-sent.buffers :].add_(self._latest[-sent.buffers :])
         self._to_device(self.gathered, self._update)
-        add_update(self._codec, self._update, self._latest, sent.scales)
-
-    def add_update(self, target: Tensor, momenta: Momenta) -> None:
-        """Implements `AllReduceResult.add_update`, after `finish`."""
-        factors = []
-        begin = 0
-        for end, beta in momenta:
-            factors.append((begin, end, beta))
-            begin = end
-        parameters = target[:begin]  # the model's buffers follow, and have no momentum
-        add_update(self._codec, self._update, parameters, self._sent.scales, factors)
+        update = CodedUpdate(self._codec, self._update, sent.scales)
+        update.add_to(self._latest)
+        return update
 
     def _wait_on_host(self, codes: Tensor, host_codes: Tensor) -> None:
         if not self._fences.is_on_host:

@@ -8,10 +8,10 @@ algorithm.
 Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer or Send.
 """
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum
-from typing import Any
+from typing import Any, Protocol
 
 from torch import Tensor
 
@@ -99,6 +99,18 @@ class AllReduceMean:
     format."""
 
 
+class MeanUpdate(Protocol):
+    """The change of the mean in a compressed round."""
+
+    def tiles(self, like: Tensor, begin: int = 0) -> list[slice]:
+        """Returns parts of a flat tensor that fit the cache, and cover it from `begin` on."""
+        ...
+
+    def add_to(self, target: Tensor, factors: Momenta = (), begin: int = 0) -> None:
+        """Adds the change times `factors` to a flat tensor, or to its tile that has `begin`."""
+        ...
+
+
 @dataclass(frozen=True)
 class AllReduceResult:
     """The result of an averaging round: the mean values and the header with every rank's status.
@@ -116,9 +128,8 @@ class AllReduceResult:
     has_buffers: bool = True
     """False if the model's buffers were not averaged in this round, so that their part of
     `values` is outdated."""
-    add_update: Callable[[Tensor, Momenta], None] | None = None
-    """Adds the change of the mean in this round, times the given momenta, to a flat tensor. Only a
-    compressed round has this function, because it has overwritten the previous mean."""
+    update: MeanUpdate | None = None
+    """Only a compressed round has an update, because it has overwritten the previous mean."""
 
 
 class MessageChannel(IntEnum):

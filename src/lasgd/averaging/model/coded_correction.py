@@ -8,6 +8,7 @@ That spares the passes that would rebuild s and read m, which on a host are boun
 After such a round, the send buffer holds d in place of s, so only this module may read it.
 """
 
+import torch
 from torch import Tensor
 
 from lasgd.averaging.interface.requests import AllReduceInput, AllReduceResult, Momenta
@@ -19,11 +20,19 @@ def add_coded_correction(entry: FragmentState, outcome: AllReduceResult, momenta
     """Adds the correction and its outer momentum to the residual. Call it under the lock."""
     views = entry.views
     mean = outcome.values
-    assert mean is not None and outcome.add_update is not None
+    update = outcome.update
+    assert mean is not None and update is not None
     end = views.parameter_end
-    entry.add_correction(mean.new_zeros(()).expand(end), has_buffers=False)  # r <- r - d
     factors = [(stop, 1 + beta) for stop, beta in momenta or [(end, 0.0)]]
-    outcome.add_update(views.residual, factors)
+    is_empty = entry.begin_correction(has_buffers=False)
+    # A tile stays in a CPU's cache between its two terms.
+    for tile in update.tiles(views.residual_parameters):
+        residual = views.residual[tile]
+        if is_empty:
+            torch.neg(views.sent[tile], out=residual)
+        else:
+            residual.sub_(views.sent[tile])
+        update.add_to(residual, factors, tile.start)
     # Buffers are corrected from the mean itself, which also gives their floors.
     if outcome.has_buffers and views.buffer_groups:
         views.residual_buffers.add_(mean[end:]).sub_(views.sent_buffers)
@@ -31,12 +40,16 @@ def add_coded_correction(entry: FragmentState, outcome: AllReduceResult, momenta
 
 
 def read_coded_correction(
-    views: FragmentViews, sent: AllReduceInput, outcome: AllReduceResult
+    views: FragmentViews, sent: AllReduceInput, outcome: AllReduceResult, begin: int
 ) -> Tensor:
-    """Returns u - d for the fragment's parameters, without the gain of a sparse round."""
-    assert outcome.add_update is not None
+    """Returns u - d without the gain of a sparse round, for the parameters `[begin:]`."""
+    update = outcome.update
+    assert update is not None
+    begin, _, _ = slice(begin, None).indices(views.parameter_end)
+    tiles = update.tiles(views.sent_parameters, begin)
+    first = tiles[0].start if tiles else begin  # a fragment may have only buffers
     gains = sent.momenta if outcome.is_sparse else ()
     factors = [(stop, 1 - beta) for stop, beta in gains or [(views.parameter_end, 0.0)]]
-    correction = -views.sent_parameters
-    outcome.add_update(correction, factors)
-    return correction
+    correction = -views.sent_parameters[first:]
+    update.add_to(correction, factors, first)
+    return correction[begin - first :]

@@ -9,13 +9,13 @@ from torch import Tensor
 from lasgd.averaging.compression.codecs import Codec
 from lasgd.averaging.compression.compressed_all_reduce import (
     CompressedAllReduce,
-    CompressedRound,
     chunk_blocks,
 )
 from lasgd.averaging.interface.requests import (
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
+    MeanUpdate,
     RoundPurpose,
 )
 from lasgd.elastic.progress.shared_state import SharedRunState
@@ -91,22 +91,22 @@ class InMemoryAllReduce:
             encoded -= first.buffers
         buffers = [replace(sent, values=sent.values[encoded:]) for sent in contributions]
         buffer_mean = _exact_mean(buffers)
-        add_update = None
+        update = None
         if encoded and not is_final:
             encoded_buffers = first.buffers - (size - encoded)
             inputs = [
                 replace(sent, values=sent.values[:encoded], buffers=encoded_buffers)
                 for sent in contributions
             ]
-            add_update = self._exchange_encoded(codec, inputs).add_update
+            update = self._exchange_encoded(codec, inputs)
         end = first.begin + size
         for all_reduce in self._by_rank:
             all_reduce.latest[first.begin + encoded : end].copy_(buffer_mean)
         mean = self._by_rank[0].latest[first.begin : end]
-        return AllReduceResult(mean, header, codec.name == "sparse", add_update=add_update)
+        return AllReduceResult(mean, header, codec.name == "sparse", update=update)
 
-    def _exchange_encoded(self, codec: Codec, inputs: Sequence[AllReduceInput]) -> CompressedRound:
-        """Runs a round with copies in place of messages, and returns the first member's part."""
+    def _exchange_encoded(self, codec: Codec, inputs: Sequence[AllReduceInput]) -> MeanUpdate:
+        """Runs a round with copies in place of messages, and returns the update of the mean."""
         owners = self._run_state.round_format.owners
         rounds = []
         for all_reduce, sent in zip(self._by_rank, inputs, strict=True):
@@ -122,10 +122,10 @@ class InMemoryAllReduce:
 
         # All-gather: every member receives all averaged chunks.
         reduced = [own.gathered[k] for k, own in enumerate(rows)]
-        for each, own in zip(rounds, rows, strict=True):
+        for own in rows:
             torch._foreach_copy_(own.gathered, reduced)
-            each.finish()
-        return rounds[0]
+        updates = [each.finish() for each in rounds]
+        return updates[0]  # they are all equal
 
 
 def _exact_mean(contributions: Sequence[AllReduceInput]) -> Tensor:
