@@ -21,7 +21,6 @@ PROGRAMS = Path(__file__).resolve().parent / "programs"
 UNLIMITED = Link(12.5e9, 12.5e9)
 """100 Gbit/s, which is more than these hosts can send."""
 TIMEOUT_S = 3600.0
-INVITATION_TIMEOUT_S = 60.0
 PORT = 29600
 SECRET = {"LASGD_SECRET": os.urandom(16).hex()}
 _FIREWALL = """table ip firewall {
@@ -84,13 +83,6 @@ def lasgd_run(network: ShapedNetwork, host: int) -> list[str]:
     return ["-m", "lasgd", "run", f"--join={network.rank_address(0)}:{PORT}"]
 
 
-def _wait_invitation(log: Path) -> None:
-    """Waits until the first machine listens, because an elastic one that joins does not wait."""
-    deadline_s = time.monotonic() + INVITATION_TIMEOUT_S
-    while "--join" not in log.read_text() and time.monotonic() < deadline_s:
-        time.sleep(0.05)
-
-
 def run_on_hosts(
     method: str,
     command: Sequence[object],
@@ -145,8 +137,6 @@ def run_on_hosts(
                 )
                 cleanup.callback(process.terminate)
             processes.append(process)
-            if host == 0 and "--elastic" in launcher_options and method == "run":
-                _wait_invitation(own_folder / "log")
         exit_codes = [process.wait(TIMEOUT_S) for process in processes]
         command_s = time.time() - begin_s
     logs = [(each / "log").read_text() for each in folders]

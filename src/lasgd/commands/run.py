@@ -232,14 +232,17 @@ def _run_elastic(
     options: RunOptions, command: ProgramCommand, join_command: str, stack: ExitStack
 ) -> int:
     """Runs a program that calls `attach` as ranks of an elastic run."""
-    lighthouse = Invitation.wait_given(options.join, options.hosting.address)
-    # This may import PyTorch, which would stall a running lighthouse, so it happens first.
+    lighthouse = Invitation.given(options.join, options.hosting.address)
+    # This may import PyTorch, which would stall a running lighthouse, so it happens first. A
+    # machine that joins thus takes as long to connect as the first one takes to listen.
     gpus = visible_gpus()
     count = options.ranks or max(1, len(gpus))
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="lasgd-")))
     if lighthouse is None:
         lighthouse = Lighthouse(options.hosting.for_lighthouse(), join_command, command.words[0])
         stack.enter_context(lighthouse)
+    else:
+        lighthouse.wait_checked()
 
     def rank_command(rank: int, local_rank: int) -> RankCommand:
         environment = {QUIET: "" if options.verbose else "1"} | attach_check.check_variables()

@@ -219,6 +219,15 @@ def test_a_machine_waits_briefly_for_a_lighthouse_that_starts_at_the_same_time(m
         assert Invitation.wait_given(f"127.0.0.1:{port}")
 
 
+def test_an_elastic_machine_looks_for_gpus_before_it_connects_as_the_first_one_does(
+    capsys, monkeypatch
+):
+    events = []
+    monkeypatch.setattr("lasgd.commands.run.visible_gpus", lambda: events.append("gpus") or [])
+    assert "127.0.0.1:9" in refusal(capsys, "run", "--elastic", "--join", TEXT, "train.py")
+    assert events == ["gpus"]
+
+
 def test_a_port_on_which_nothing_answers_is_no_lighthouse():
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
