@@ -85,6 +85,23 @@ def test_a_module_that_outlives_its_wrapper_is_the_mean(run):
     common(run("returns_the_module", (0, 0, 1)), "digest")
 
 
+@pytest.mark.parametrize(
+    ("machines", "variables"),
+    [
+        pytest.param(ONE_EACH, {"LASGD_WIRE": "int8"}, marks=smoke),
+        (ONE_EACH, {"LASGD_WIRE": "fp32", "BF16": "1"}),
+        ((0, 0, 1), {"LASGD_WIRE": "sparse"}),
+        (TWO_EACH, {"WRAPPER": "fsdp"}),
+    ],
+    ids=str,
+)
+def test_the_mean_does_not_move_between_two_pauses_without_a_step(run, machines, variables):
+    ranks = run("passes_without_steps", machines, **variables)
+    before, after, later = common(ranks, "seen")
+    assert ranks[0].result["pauses"] == 3
+    assert before == after != later
+
+
 def test_pauses_lose_no_progress(run):
     variables = {"LASGD_DDP": "averaging", "LASGD_OPTIMIZER_FAMILY": "unchanged"}
     ranks = run("keeps_its_progress", LASGD_WIRE="fp32", **variables)

@@ -211,7 +211,7 @@ def test_a_rank_that_leaves_out_its_clipping_does_not_block_the_others(run):
 def test_a_program_that_skips_steps_by_its_own_norm_becomes_exact(run):
     threshold = 1.05 * max(run("skips_by_norm", None, BY_HAND="1")[0].result["norms"])
     first, _ = run("skips_by_norm", BY_HAND="1", THRESHOLD=str(threshold))
-    assert "exact gradients may pass" in first.output
+    assert "without their optimizer step" in first.output
     assert first.output.count("averaging in the background") == 1
 
 

@@ -95,6 +95,16 @@ def fingerprint(tensors):
     return digest(torch.cat([each.detach().flatten().float() for each in tensors]))
 
 
+def passes_without_steps():
+    program = Program().train(30)
+    seen = [program.evaluate()]
+    for _ in range(2):
+        loss_of(program.model, program.dtype).backward()
+    seen.append(program.evaluate())
+    seen.append(program.train(5).evaluate())
+    return {"seen": seen, **counts()}
+
+
 def every_kind_of_look():
     program = Program()
     seen = {}

@@ -166,8 +166,8 @@ FIRST_PAUSE_STEPS = 256
 """The exact steps after which averaging is tried again. They double each time."""
 
 SKIPS_MORE = (
-    "the ranks keep skipping optimizer steps that exact gradients may pass, since local gradients "
-    "are larger. Decide by the result of clip_grad_norm_ to average"
+    "backward passes keep coming without their optimizer step, and may need exact gradients. If "
+    "the program skips steps by a norm, decide by the result of clip_grad_norm_ to average"
 )
 
 

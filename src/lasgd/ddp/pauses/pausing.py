@@ -199,7 +199,10 @@ class Pauses:
         unnoticed = torch.autograd._unsafe_preserve_version_counter(tensors)
         timer = self._coordinator.timer
         with timer.waiting(), timer.spending("pauses_s"), unnoticed:
-            hands_over = averager.is_member and not written
+            # Without a step since the latest pause, a hand-over would add only outer momentum to
+            # the mean, which the program expects to find unchanged.
+            has_stepped = self.now.steps != self._taken_at.steps
+            hands_over = averager.is_member and has_stepped and not written
             means = self._wait_held(hands_over, self._read_outlines(written))
             if not means:
                 return False
