@@ -28,6 +28,14 @@ def test_a_look_in_every_step_pauses_twice():
     assert pauses(range(50, 500)) == [50, 51]
 
 
+@pytest.mark.parametrize(("interval", "count"), [(1, 2), (5, 20)])
+def test_a_look_after_each_micro_batch_counts_once_per_step(interval, count):
+    place = Place()
+    steps = range(0, 20 * interval, interval)
+    moments = [Moment(4 * step + batch, (step,)) for step in steps for batch in range(4)]
+    assert sum(map(place.is_pause, moments)) == count
+
+
 def test_a_last_validation_just_after_a_regular_one_is_a_pause():
     assert pauses([100, 200, 201]) == [100, 200, 201]
 

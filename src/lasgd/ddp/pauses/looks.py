@@ -86,12 +86,14 @@ class Place:
     def is_pause(self, now: Moment) -> bool:
         """Records a look, and returns whether it begins a pause."""
         previous, self._latest = self._latest, now
-        if previous is None or previous == now:
-            return previous is None
+        if previous is None:
+            return True
+        if previous.steps == now.steps:  # the weights are those of the previous look
+            return False
         gaps = [new - old for new, old in zip(now.steps, previous.steps, strict=True)]
         if max(gaps) > MAX_STEP_RATIO:
             return True
-        if 1 in gaps or not any(gaps):
+        if 1 in gaps:
             self._consecutive.append(max(now.steps))
         return max(now.steps) - self._consecutive[0] > WINDOW_STEPS
 
