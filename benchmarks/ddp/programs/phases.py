@@ -44,7 +44,8 @@ def create_optimizer():
     return torch.optim.AdamW(groups, 1e-4, fused=True)
 
 
-torch.manual_seed(1 + int(os.environ["RANK"]))
+# Under `lasgd run --elastic`, RANK is 0 on every machine.
+torch.manual_seed(1 + int(os.environ.get("LASGD_RANK", os.environ["RANK"])))
 averaging = None
 
 if interface == "zero":
