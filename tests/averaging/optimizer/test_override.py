@@ -179,6 +179,23 @@ def test_a_group_has_no_outer_momentum_while_its_rate_is_zero():
     assert momenta == [0.75, 0, 0.75]
 
 
+@pytest.mark.parametrize(
+    ("factor", "is_sparse", "limited"),
+    [(0.01, False, 0.01), (0.9, False, 0.75), (0.01, True, 0.75)],
+)
+def test_the_outer_momentum_falls_as_fast_as_the_rate_for_a_cycle(factor, is_sparse, limited):
+    weight, optimizer = made(torch.optim.AdamW, lr=0.1)
+    conditions = CONDITIONS._replace(cycle_steps=4, is_sparse=is_sparse)
+    override = HyperparameterOverride([optimizer], lambda: conditions)
+    stepped(weight, optimizer)
+    optimizer.param_groups[0]["lr"] *= factor
+    momenta = []
+    for _ in range(7):
+        stepped(weight, optimizer, steps=1)
+        momenta.append(override.outer_momentum_of(weight))
+    assert momenta == pytest.approx([limited] * 5 + [0.75] * 2)
+
+
 def test_a_parameter_has_no_outer_momentum_once_it_is_frozen():
     frozen, trained = (torch.nn.Parameter(torch.ones(2)) for _ in range(2))
     optimizer = torch.optim.AdamW([frozen, trained])

@@ -5,6 +5,7 @@ docs/explanation/algorithms.md#why-this-rule.
 """
 
 import math
+from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -24,7 +25,12 @@ from lasgd.averaging.optimizer.step_hooks import (
 )
 from lasgd.averaging.tensors.flat_layout import memory_key
 from lasgd.averaging.update_rule import families
-from lasgd.averaging.update_rule.hyperparameters import Conditions, Hyperparameters, derive_update
+from lasgd.averaging.update_rule.hyperparameters import (
+    Conditions,
+    Hyperparameters,
+    derive_update,
+    max_outer_momentum,
+)
 from lasgd.errors import ConfigurationError
 from lasgd.system.torch_distributed import local_tensor
 
@@ -106,6 +112,8 @@ class HyperparameterOverride:
         self._originals: dict[Optimizer, list[tuple[dict[str, Any], _Rate]]] = {}
         # The outer momentum that suits the latest step of each group.
         self._momenta: dict[_GroupKey, float] = {}
+        # The user's learning rates of each group, since its parameters' previous round.
+        self._rates: dict[_GroupKey, deque[float]] = {}
         # The ids of the parameters that were frozen in the latest step, and get no outer momentum.
         self._frozen: dict[_GroupKey, set[int]] = {}
         # The group and the id of each parameter, under both its id and its memory key.
@@ -268,7 +276,8 @@ class HyperparameterOverride:
             if written and not splits and not written.isdisjoint(map(id, group["params"])):
                 own = own._replace(outer_momentum=0.0)
             family = self._family_of(optimizer, group)
-            overrides, self._momenta[key] = derive_update(family, group, own)
+            overrides, momentum = derive_update(family, group, own)
+            self._momenta[key] = min(momentum, self._add_rate(key, group.get("lr"), own))
             self._frozen[key] = _find_frozen(optimizer, group)
             if splits and overrides and group["params"]:
                 overrides = self._split_group(optimizer, group, own, written)
@@ -280,6 +289,17 @@ class HyperparameterOverride:
                 moment_factors.append((tuple(group["params"]), factor))
             group.update(overrides)
             originals.append((values, _read_rate(group)))
+
+    def _add_rate(self, key: _GroupKey, rate: Any, conditions: Conditions) -> float:
+        """Records a group's learning rate, and returns the limit of its outer momentum."""
+        if not isinstance(rate, int | float):  # a tensor could synchronize a GPU
+            return 1.0
+        rates = self._rates.setdefault(key, deque())
+        rates.append(rate)
+        # They span a cycle, and the step by which a round may be late.
+        while len(rates) - 1 > conditions.cycle_steps + 1:
+            rates.popleft()
+        return max_outer_momentum(rates, conditions)
 
     def _register_parameters(self, key: _GroupKey, parameters: Sequence[Tensor]) -> None:
         if self._group_sizes.get(key) != len(parameters):  # the script may add parameters

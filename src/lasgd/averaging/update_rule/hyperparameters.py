@@ -11,6 +11,8 @@ shorter steps, and outer momentum beta amplifies the mean of those steps, which 
    lr / (1 - momentum). Normalized or clipped steps get a further factor of n^(3/8).
 4. The local weight decay is such that the mean decays as under the user's optimizer.
 
+While the learning rate falls faster than beta decays, `max_outer_momentum` takes the place of beta.
+
 Sparse rounds multiply each update of the mean by the gain 1 / (1 - beta), in place of momentum.
 That gain is n, and at most 4.
 
@@ -152,6 +154,19 @@ def derive_update(family: Family, group: Hyperparameters, conditions: Conditions
     lr_scale *= _rarity(family, conditions)
     local["lr"] = group["lr"] * (lr_factor * lr_scale)
     return Update(local, beta)
+
+
+def max_outer_momentum(rates: Sequence[float], conditions: Conditions) -> float:
+    """Returns the limit of beta after a cycle with these learning rates.
+
+    The outer momentum must decay at least as fast as the rate. It holds steps of earlier rates,
+    which would carry the mean on after a drop, while the new steps are too short to correct it.
+    The user's optimizer has no such problem, because it multiplies its momentum by the new rate.
+    """
+    highest = max(rates)
+    if conditions.is_sparse or highest <= 0:  # a gain amplifies only the steps of its own round
+        return 1.0
+    return rates[-1] / highest
 
 
 def first_momentum(group: Hyperparameters) -> float:
