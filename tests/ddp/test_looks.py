@@ -75,6 +75,7 @@ def test_a_line_that_logs_the_gradients_before_a_step_pauses_only_once():
 class Counter:
     is_possible = True
     awaits_step = False
+    may_be_training = True
     now = Moment(100, (100,))
     count = 0
 
@@ -153,6 +154,23 @@ def test_training_other_models_and_other_threads_do_not_look(watched):
     thread.start()
     thread.join()
     assert counter.count == 0
+
+
+def test_calling_a_layer_at_any_depth_is_a_look():
+    layer, counter = nn.Linear(2, 2), Counter()
+    model = nn.Sequential(nn.Sequential(nn.Sequential(layer, nn.ReLU())))
+    with contextlib.closing(Looks([model], counter)), torch.no_grad():
+        layer(torch.ones(2))
+    assert counter.count == 1
+
+
+def test_a_forward_pass_with_gradients_is_a_look_if_it_bypasses_the_wrapper(watched):
+    model, counter = watched
+    counter.may_be_training = False
+    for step in range(100, 120):
+        counter.now = Moment(step, (step,))
+        model(torch.ones(2))
+    assert counter.count == 1
 
 
 def test_listing_the_buffers_is_no_look_since_ddp_does_that_in_its_forward_pass(watched):

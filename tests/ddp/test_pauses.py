@@ -102,6 +102,13 @@ def test_the_mean_does_not_move_between_two_pauses_without_a_step(run, machines,
     assert before == after != later
 
 
+@smoke
+def test_a_validation_of_the_inner_module_needs_neither_eval_nor_no_grad(run):
+    ranks = run("validates_with_gradients")
+    assert common(ranks, "seen")[-1] == common(ranks, "saved")
+    assert ranks[0].result["pauses"] == 3
+
+
 def test_pauses_lose_no_progress(run):
     variables = {"LASGD_DDP": "averaging", "LASGD_OPTIMIZER_FAMILY": "unchanged"}
     ranks = run("keeps_its_progress", LASGD_WIRE="fp32", **variables)

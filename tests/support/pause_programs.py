@@ -105,6 +105,15 @@ def passes_without_steps():
     return {"seen": seen, **counts()}
 
 
+def validates_with_gradients():
+    program = Program()
+    seen = []
+    for _ in range(3):
+        program.train(20)
+        seen.append(cross_entropy(program.module(HELD_OUT[0]), HELD_OUT[1]).item())
+    return {"seen": seen, "saved": program.evaluate(program.saved()), **counts()}
+
+
 def every_kind_of_look():
     program = Program()
     seen = {}

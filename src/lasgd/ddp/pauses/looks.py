@@ -52,6 +52,9 @@ class Look(Enum):
     # Programs call `parameters()` and `modules()` for many reasons. Only a first or a rare call
     # from a place counts, as when they merge an adapter or update a target network.
     PARAMETERS = auto()
+    # A forward pass with gradients counts in the same way, unless it goes through the wrapper. A
+    # validation may need gradients of its inputs, or simply lack `no_grad`.
+    GRADIENTS = auto()
 
 
 class Pauser(Protocol):
@@ -70,6 +73,11 @@ class Pauser(Protocol):
     @property
     def awaits_step(self) -> bool:
         """Whether the latest pass has had no step yet."""
+        ...
+
+    @property
+    def may_be_training(self) -> bool:
+        """Whether a forward pass that begins now may belong to a synchronized training pass."""
         ...
 
     def wait_mean(self, is_shared: bool) -> None:
@@ -127,13 +135,16 @@ class Looks:
 
     def _watch_calls(self, module: nn.Module, look: Look) -> None:
         """Watches a model and its layers, which a method such as `generate` may call itself."""
+        if isinstance(module, parametrize.ParametrizationList):  # whose every call is a look
+            return
         if module not in self._called:
             self._called.add(module)
             replace(module, "_compiled_call_impl", functools.partial(_Call, module, look))
-        is_container = isinstance(module, nn.ModuleList | nn.ModuleDict)
         # DataParallel would copy the stand-in of its child to the other devices.
-        if (look is Look.SHARED or is_container) and not isinstance(module, nn.DataParallel):
-            for child in module.children():
+        if isinstance(module, nn.DataParallel):
+            return
+        for child in module.children():
+            if next(child.parameters(), None) is not None:  # an activation reads no weights
                 self._watch_calls(child, Look.ALONE)
 
     def close(self) -> None:
@@ -158,11 +169,13 @@ class Looks:
     @torch._disable_dynamo
     def wait_look(self, look: Look) -> None:
         """Pauses if this look at a module that it `watches` is a pause."""
+        if look is Look.GRADIENTS and self._pauser.may_be_training:
+            return
         if not self._pauser.is_possible:
             return
         now = self._pauser.now
         place = self._places.setdefault(hash_stack(), Place())
-        if look is Look.PARAMETERS:
+        if look in (Look.PARAMETERS, Look.GRADIENTS):
             is_pause = place.is_rare(now, self._pauser.awaits_step)
         else:
             is_pause = place.is_pause(now)
@@ -173,15 +186,14 @@ class Looks:
 _current: Looks | None = None
 
 
-def begin(module: nn.Module | None, look: Look | None) -> Looks | None:
-    """Begins a look, or with None a training pass. Pass the result to `end`."""
+def begin(module: nn.Module | None, look: Look) -> Looks | None:
+    """Begins a look. Pass the result to `end`."""
     looks = _current
     if looks is None or not looks.watches(module):
         return None
     looks.is_inside = True
     try:
-        if look is not None:
-            looks.wait_look(look)
+        looks.wait_look(look)
     except BaseException:
         looks.is_inside = False
         raise
@@ -295,7 +307,7 @@ class _Call:
         call = self.compiled or module._call_impl
         if torch.compiler.is_compiling():
             return call(*args, **kwargs)
-        looks = begin(module, None if torch.is_grad_enabled() else self._look)
+        looks = begin(module, Look.GRADIENTS if torch.is_grad_enabled() else self._look)
         try:
             return call(*args, **kwargs)
         finally:

@@ -41,6 +41,7 @@ class WrappedModel(Protocol):
 
     coordinator: Any
     grid: Any
+    may_be_training: bool
 
     def find_root(self) -> nn.Module:
         """Returns the model."""
@@ -113,6 +114,11 @@ class Pauses:
     def awaits_step(self) -> bool:
         """Whether the latest pass has had no step yet."""
         return self._watch.awaits_step
+
+    @property
+    def may_be_training(self) -> bool:
+        """Whether a forward pass that begins now may belong to a synchronized training pass."""
+        return any(each.may_be_training for each in self._reductions)
 
     def _find_copies(self) -> dict[Tensor, Mapping[int, Tensor]]:
         """Returns for each averaged tensor where the model keeps the mean of each source."""
