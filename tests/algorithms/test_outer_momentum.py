@@ -161,7 +161,7 @@ class UncodedUpdate:
     def tiles(self, like):
         return [slice(0, len(like))]
 
-    def add_to(self, target, factors, begin):
+    def __call__(self, target, factors, begin):
         target.add_(self.values, alpha=factors[0][1])
 
 
@@ -180,7 +180,7 @@ def test_a_round_that_overwrites_the_mean_and_returns_its_update_gives_the_same_
                 if replica is sharing:
                     update = UncodedUpdate(means[part] - made[part])
                     sent.values.sub_(made[part])
-                    outcome = AllReduceResult(made[part].copy_(means[part]), update=update)
+                    outcome = AllReduceResult(made[part].copy_(means[part]), add_update=update)
                     replica.correct(fragment, sent, outcome, 0.5)
                 else:
                     replica.correct(fragment, sent, AllReduceResult(means[part].clone()), 0.5)

@@ -173,12 +173,12 @@ class CompressingReducer(Reducer):
 
         # The latest mean changes only after the last communication that can fail, so that a failed
         # round leaves it as it was.
-        update = None if encoded is None else encoded.finish()
+        add_update = None if encoded is None else encoded.finish()
         mean = self._all_reduce.latest[sent.begin : end]
         if buffers is not None:
             buffers.write(mean[parameters:])
         has_buffers = not is_sparse or buffers is not None
-        return AllReduceResult(mean, header, is_sparse, has_buffers, update), arrived_s
+        return AllReduceResult(mean, header, is_sparse, has_buffers, add_update), arrived_s
 
     def _encode(self, codec: Codec, sent: AllReduceInput) -> CompressedRound | None:
         """Encodes the values. Returns None for a sparse round of a fragment with only buffers."""

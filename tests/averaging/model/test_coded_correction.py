@@ -29,7 +29,7 @@ def average(sent: AllReduceInput, other: torch.Tensor, latest: torch.Tensor) -> 
         torch._foreach_copy_(rows[rank].incoming, [sender.outgoing[rank] for sender in rows])
         each.reduce([1.0, 1.0], each.blocks)
     rows[0].gathered[1].copy_(rows[1].gathered[1])
-    return AllReduceResult(latest, update=rounds[0].finish())
+    return AllReduceResult(latest, add_update=rounds[0].finish())
 
 
 @pytest.mark.parametrize("merges", [True, False], ids=["merged each round", "piled up"])

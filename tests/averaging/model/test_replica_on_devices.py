@@ -260,8 +260,8 @@ def test_the_latest_mean_does_not_depend_on_the_rounding_of_a_device(device):
             codec = find_codec(name)
             codes = torch.zeros(-(-layout.size // codec.block), codec.block_bytes).byte()
             codec.encode(update * (initial != 1e-40), codes)
-            CodedUpdate(codec, codes[None].to(where), [(10_000, 20_000, 2.0**-7)]).add_to(mean)
-            CodedUpdate(codec, codes[None].to(where)).add_to(mean)
+            CodedUpdate(codec, codes[None].to(where), [(10_000, 20_000, 2.0**-7)])(mean)
+            CodedUpdate(codec, codes[None].to(where))(mean)
         return mean.cpu().view(torch.int32)
 
     assert torch.equal(compute_mean(device), compute_mean(CPU))

@@ -18,7 +18,7 @@ MIN_TILES = 4
 
 @dataclass(frozen=True)
 class CodedUpdate:
-    """Implements `MeanUpdate` for the codes of one fragment."""
+    """Implements `AddUpdate` for the codes of one fragment."""
 
     codec: Codec
     codes: Tensor  # (1, blocks, bytes per block)
@@ -32,7 +32,7 @@ class CodedUpdate:
         firsts = range(begin - begin % block, len(like), length)
         return [slice(first, min(first + length, len(like))) for first in firsts]
 
-    def add_to(self, target: Tensor, factors: Momenta = (), begin: int = 0) -> None:
+    def __call__(self, target: Tensor, factors: Momenta = (), begin: int = 0) -> None:
         """Adds the update times `factors` to `target`, which begins at the offset of a tile."""
         ends = [end for end, _ in factors]
         if ends:

@@ -345,9 +345,9 @@ class CompressedRound:
             if sent.buffers:
                 self._values[-sent.buffers :].add_(self._latest[-sent.buffers :])
         self._to_device(self.gathered, self._update)
-        update = CodedUpdate(self._codec, self._update, sent.scales)
-        update.add_to(self._latest)
-        return update
+        add_update = CodedUpdate(self._codec, self._update, sent.scales)
+        add_update(self._latest)
+        return add_update
 
     def _wait_on_host(self, codes: Tensor, host_codes: Tensor) -> None:
         if not self._fences.is_on_host:

@@ -99,14 +99,14 @@ class AllReduceMean:
     format."""
 
 
-class MeanUpdate(Protocol):
-    """The change of the mean in a compressed round."""
+class AddUpdate(Protocol):
+    """Adds the change of the mean in a compressed round to a tensor, whole or tile by tile."""
 
     def tiles(self, like: Tensor, begin: int = 0) -> list[slice]:
         """Returns parts of a flat tensor that fit the cache, and cover it from `begin` on."""
         ...
 
-    def add_to(self, target: Tensor, factors: Momenta = (), begin: int = 0) -> None:
+    def __call__(self, target: Tensor, factors: Momenta = (), begin: int = 0) -> None:
         """Adds the change times `factors` to a flat tensor, or to its tile that has `begin`."""
         ...
 
@@ -128,8 +128,8 @@ class AllReduceResult:
     has_buffers: bool = True
     """False if the model's buffers were not averaged in this round, so that their part of
     `values` is outdated."""
-    update: MeanUpdate | None = None
-    """Only a compressed round has an update, because it has overwritten the previous mean."""
+    add_update: AddUpdate | None = None
+    """Only a compressed round has this function, because it has overwritten the previous mean."""
 
 
 class MessageChannel(IntEnum):

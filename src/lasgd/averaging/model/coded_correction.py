@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from lasgd.averaging.interface.requests import AllReduceInput, AllReduceResult, Momenta
-from lasgd.averaging.model.fragment_state import FragmentState
+from lasgd.averaging.model.fragment_state import FragmentState, ResidualState
 from lasgd.averaging.tensors.fragment_views import FragmentViews
 
 
@@ -20,19 +20,22 @@ def add_coded_correction(entry: FragmentState, outcome: AllReduceResult, momenta
     """Adds the correction and its outer momentum to the residual. Call it under the lock."""
     views = entry.views
     mean = outcome.values
-    update = outcome.update
-    assert mean is not None and update is not None
+    add_update = outcome.add_update
+    assert mean is not None and add_update is not None
     end = views.parameter_end
     factors = [(stop, 1 + beta) for stop, beta in momenta or [(end, 0.0)]]
-    is_empty = entry.begin_correction(has_buffers=False)
+    if not entry.is_pending:  # this memory may hold a copy of x or an applied correction
+        views.residual_buffers.zero_()
+    is_empty = entry.state is ResidualState.EMPTY
+    entry.move("correct")
     # A tile stays in a CPU's cache between its two terms.
-    for tile in update.tiles(views.residual_parameters):
+    for tile in add_update.tiles(views.residual_parameters):
         residual = views.residual[tile]
         if is_empty:
             torch.neg(views.sent[tile], out=residual)
         else:
             residual.sub_(views.sent[tile])
-        update.add_to(residual, factors, tile.start)
+        add_update(residual, factors, tile.start)
     # Buffers are corrected from the mean itself, which also gives their floors.
     if outcome.has_buffers and views.buffer_groups:
         views.residual_buffers.add_(mean[end:]).sub_(views.sent_buffers)
@@ -43,13 +46,13 @@ def read_coded_correction(
     views: FragmentViews, sent: AllReduceInput, outcome: AllReduceResult, begin: int
 ) -> Tensor:
     """Returns u - d without the gain of a sparse round, for the parameters `[begin:]`."""
-    update = outcome.update
-    assert update is not None
+    add_update = outcome.add_update
+    assert add_update is not None
     begin, _, _ = slice(begin, None).indices(views.parameter_end)
-    tiles = update.tiles(views.sent_parameters, begin)
+    tiles = add_update.tiles(views.sent_parameters, begin)
     first = tiles[0].start if tiles else begin  # a fragment may have only buffers
     gains = sent.momenta if outcome.is_sparse else ()
     factors = [(stop, 1 - beta) for stop, beta in gains or [(views.parameter_end, 0.0)]]
     correction = -views.sent_parameters[first:]
-    update.add_to(correction, factors, first)
+    add_update(correction, factors, first)
     return correction[begin - first :]

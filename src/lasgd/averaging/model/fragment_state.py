@@ -213,28 +213,19 @@ class FragmentState:
             floors = views.scratch_floors.copy_(views.floors)
             add_to_buffers([views.sent_buffers], [views.residual_buffers], [floors])
 
-    def begin_correction(self, has_buffers: bool) -> bool:
-        """Makes r pending. Returns whether it was empty, so that the caller must overwrite it.
-
-        Without `has_buffers`, the caller leaves out the model's buffers.
-        """
-        if not has_buffers and not self.is_pending:
-            # This memory may hold a copy of x or an applied correction.
-            self.views.residual_buffers.zero_()
-        is_empty = self.state is ResidualState.EMPTY
-        self.move("correct")
-        return is_empty
-
     def add_correction(self, mean: Tensor, has_buffers: bool = True) -> None:
         """Adds `mean` minus the sent values to the pending corrections.
 
         Without `has_buffers`, the model's buffers get no correction.
         """
         views = self.views
+        if not has_buffers and not self.is_pending:
+            # This memory may hold a copy of x or an applied correction.
+            views.residual_buffers.zero_()
         end = len(mean) if has_buffers else views.parameter_end
         residual = views.residual[:end]
         sent = views.sent[:end]
-        if self.begin_correction(has_buffers):
+        if self.state is ResidualState.EMPTY:
             torch.sub(mean[:end], sent, out=residual)
         elif self.state is ResidualState.REPLACEMENT:
             # In this order, a rank that is alone gets no rounding error.
@@ -243,6 +234,7 @@ class FragmentState:
             residual.add_(mean[:end]).sub_(sent)
         if has_buffers and views.buffer_groups:
             views.set_floors(mean[views.parameter_end :])
+        self.move("correct")
 
     def replace(self, mean: Tensor) -> None:
         """Stores `mean` in the residual, so that the next merge overwrites the model with it."""

@@ -324,7 +324,7 @@ class Replica:
                 self.writes.collect()
                 if self.writes.is_holding:  # m is a mean of the weights before the write
                     momenta = []
-                elif sent.weight and outcome.update is not None:
+                elif sent.weight and outcome.add_update is not None:
                     if latest is None or not latest.is_known(views):
                         momenta = []
                     own = self._own_momenta(momenta, sent, outcome, updating_share)
@@ -351,7 +351,7 @@ class Replica:
         """
         assert outcome.values is not None
         views = self.store.states[self.cycle.position].views
-        if outcome.update is not None:
+        if outcome.add_update is not None:
             return read_coded_correction(views, sent, outcome, begin)
         mean = outcome.values[: views.parameter_end][begin:]
         return devices.to_device(mean, views.sent.device) - views.sent_parameters[begin:]

@@ -83,7 +83,7 @@ class LatestMean:
 
     def previous(self, views: FragmentViews, outcome: AllReduceResult) -> Tensor:
         """Returns the mean of a fragment's parameters before the round of `outcome`."""
-        if outcome.update is None:
+        if outcome.add_update is None:
             return self._slice(views)
         return self.undo_update(views, outcome, [(views.parameter_end, 1.0)])[: views.parameter_end]
 
@@ -93,8 +93,8 @@ class LatestMean:
         mean = outcome.values
         if mean is None or not momenta or not self.is_known(views):
             return
-        if outcome.update is not None:
-            outcome.update.add_to(target, momenta)
+        if outcome.add_update is not None:
+            outcome.add_update(target, momenta)
             return
         # On a CPU, the update of a tile stays in the cache, which saves two passes.
         length = tile_size(mean) if mean.is_cpu else len(mean)

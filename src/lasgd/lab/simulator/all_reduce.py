@@ -12,10 +12,10 @@ from lasgd.averaging.compression.compressed_all_reduce import (
     chunk_blocks,
 )
 from lasgd.averaging.interface.requests import (
+    AddUpdate,
     AllReduceInput,
     AllReduceMean,
     AllReduceResult,
-    MeanUpdate,
     RoundPurpose,
 )
 from lasgd.elastic.progress.shared_state import SharedRunState
@@ -91,21 +91,21 @@ class InMemoryAllReduce:
             encoded -= first.buffers
         buffers = [replace(sent, values=sent.values[encoded:]) for sent in contributions]
         buffer_mean = _exact_mean(buffers)
-        update = None
+        add_update = None
         if encoded and not is_final:
             encoded_buffers = first.buffers - (size - encoded)
             inputs = [
                 replace(sent, values=sent.values[:encoded], buffers=encoded_buffers)
                 for sent in contributions
             ]
-            update = self._exchange_encoded(codec, inputs)
+            add_update = self._exchange_encoded(codec, inputs)
         end = first.begin + size
         for all_reduce in self._by_rank:
             all_reduce.latest[first.begin + encoded : end].copy_(buffer_mean)
         mean = self._by_rank[0].latest[first.begin : end]
-        return AllReduceResult(mean, header, codec.name == "sparse", update=update)
+        return AllReduceResult(mean, header, codec.name == "sparse", add_update=add_update)
 
-    def _exchange_encoded(self, codec: Codec, inputs: Sequence[AllReduceInput]) -> MeanUpdate:
+    def _exchange_encoded(self, codec: Codec, inputs: Sequence[AllReduceInput]) -> AddUpdate:
         """Runs a round with copies in place of messages, and returns the update of the mean."""
         owners = self._run_state.round_format.owners
         rounds = []
