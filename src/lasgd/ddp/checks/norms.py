@@ -166,8 +166,9 @@ FIRST_PAUSE_STEPS = 256
 """The exact steps after which averaging is tried again. They double each time."""
 
 SKIPS_MORE = (
-    "backward passes keep coming without their optimizer step, and may need exact gradients. If "
-    "the program skips steps by a norm, decide by the result of clip_grad_norm_ to average"
+    "the ranks keep skipping optimizer steps, or making backward passes without their optimizer "
+    "step, which may need exact gradients. If a norm decides that, use the result of "
+    "clip_grad_norm_ to average"
 )
 
 
