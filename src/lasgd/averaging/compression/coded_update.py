@@ -34,10 +34,13 @@ class CodedUpdate:
 
     def __call__(self, target: Tensor, factors: Momenta = (), begin: int = 0) -> None:
         """Adds the update times `factors` to `target`, which begins at the offset of a tile."""
-        ends = [end for end, _ in factors]
-        if ends:
-            target = target[: ends[-1] - begin]  # the model's buffers follow, and have no factor
-        ranges = [(first, *each) for first, each in zip([0, *ends], factors, strict=False)]
+        ranges = []
+        first = 0
+        for end, factor in factors:
+            ranges.append((first, end, factor))
+            first = end
+        if factors:
+            target = target[: first - begin]  # the model's buffers follow, and have no factor
         self._add_scaled(target, scales_within(ranges, begin, len(target)), begin)
 
     def _add_scaled(self, target: Tensor, factors: Scales, begin: int) -> None:
