@@ -71,6 +71,18 @@ def test_an_untraceable_sum_of_shards_that_recurs_in_averaged_steps_is_stopped(r
         assert rank.code == 1 and "a sum of Python numbers that lasgd cannot trace" in rank.output
 
 
+@pytest.mark.parametrize("steps", [pytest.param("140", marks=smoke), "25"])
+def test_a_first_reading_that_only_an_untraceable_sum_follows_stops_that_step(run, steps):
+    for rank in run("reads_shards_now_and_then", SUMS_IT="1", READS_EVERY="25", STEPS=steps):
+        assert rank.code == 1 and "that sum has counted each machine" in rank.output
+        assert rank.output.count("has summed") == 1
+
+
+def test_a_loss_may_be_summed_before_the_squares_that_were_read_from_shards(run):
+    for rank in run("reads_shards_now_and_then", READS_EVERY="25", ALSO_SQUARES="1", STEPS="40"):
+        assert rank.code == 0 and rank.result["is_averaging"]
+
+
 def test_averaging_resumes_once_an_exact_step_has_cleared_a_sum(run):
     first, second = run("reads_shards_now_and_then")
     assert first.output.count("only an exact step can show") == 1

@@ -78,3 +78,18 @@ def test_the_loss_does_not_clear_the_next_metric_of_its_line():
     machines = Machines()
     machines.iterate(NOTHING, LOSSES)
     assert machines.iterate(EQUAL, LOSSES, SAME)
+
+
+def test_an_unknown_sum_after_the_first_reading_is_suspect_unless_that_is_accounted_for():
+    machines = Machines()
+    machines.iterate(UNEQUAL, LOSSES)
+    first, second = machines.both
+    first.account()
+    assert (first.is_suspect, second.is_suspect) == (False, True)
+
+
+def test_a_sum_is_not_suspect_if_the_program_also_reads_without_one():
+    machines = Machines()
+    machines.iterate(UNEQUAL)
+    machines.iterate(UNEQUAL, LOSSES)
+    assert not any(each.is_suspect for each in machines.both)

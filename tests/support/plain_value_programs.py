@@ -209,18 +209,26 @@ def logged_shards():
 
 
 def reads_shards_now_and_then():
-    """Reads its gradient in every 25th step, and then sums its loss or what it has read."""
+    """Reads its gradient, and in every 25th step sums its loss or what it has read."""
     model = shard(mlp())
     steps = itertools.count(1)
 
     def backward():
         loss = loss_of(model)
         loss.backward()
-        if next(steps) % 25 == 0:
-            fourth_powers = (model[0].weight.grad.to_local().numpy() ** 4).sum()
+        step = next(steps)
+        if step % int(os.environ.get("READS_EVERY", 5)):
+            return
+        gradient = model[0].weight.grad.to_local().numpy()
+        if step % 25 == 0:
+            fourth_powers = (gradient**4).sum()
             summed(torch.tensor(fourth_powers) if "SUMS_IT" in os.environ else loss.detach())
+            print("has summed", flush=True)
+            if "ALSO_SQUARES" in os.environ:
+                summed(torch.tensor((gradient**2).sum()))
 
-    return train(model, 140, backward) | {"is_averaging": lasgd.stats()["lasgd/is_averaging"]}
+    result = train(model, int(os.environ.get("STEPS", 140)), backward)
+    return result | {"is_averaging": lasgd.stats()["lasgd/is_averaging"]}
 
 
 def optimizers_on_shards():

@@ -46,6 +46,11 @@ UNTRACED_SUM = (
     "the program has read numbers from its shards before a sum over all ranks, and only an exact "
     "step can show whether that sum counts each machine"
 )
+SUSPECT_SUM = (
+    "the program has read numbers from its local shards, and has then summed values over all ranks "
+    "that lasgd cannot trace. If they come from the shards, that sum has counted each machine. "
+    "Keep the numbers in tensors, or set LASGD_DDP=off"
+)
 SUM_OVER_ROW = (
     "the program sums values of its data, such as a loss, over a parameter's device_mesh, which "
     "spans only this machine. Use the default group or your own mesh, or set LASGD_DDP=off"
@@ -75,6 +80,7 @@ class OwnShards:
         Marked.owner = self
         marks.restore_saved_marks()
         program_calls.add_handler(self._on_call)
+        coordinator.last_check = self.check_iteration
         replace(dist.distributed_c10d, "_object_to_tensor", self._marking_objects)
         # This lint of custom operators makes a compiled function fail for any tensor subclass.
         replace(functorch_config, "check_custom_op_aliasing", lambda _: False)
@@ -85,12 +91,22 @@ class OwnShards:
 
     def begin_forward(self) -> None:
         """Forgets the untraced readings, and in a training pass the traced numbers too."""
+        self.check_iteration()
         self._untraced.begin_forward()
         if torch.is_grad_enabled():
             self._numbers.clear()
             self._arrays.clear()
             if self._has_compiled_reading:  # which may run in any step, unnoticed
                 self._add_unknown_reading()
+
+    def check_iteration(self) -> None:
+        """Raises ConfigurationError if a sum since the latest forward pass is suspect.
+
+        That cannot be known at the sum itself, because a program may reduce its loss first.
+        """
+        if self._untraced.is_suspect:
+            self._untraced.account()  # so that the end of the program does not repeat the error
+            raise ConfigurationError(f"rank {self._cluster.rank}: {SUSPECT_SUM}")
 
     def share(self, value: Any, power: float = 1.0) -> Any:
         """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
@@ -132,7 +148,7 @@ class OwnShards:
             self._add_unknown_reading()
 
     def _add_unknown_reading(self) -> None:
-        self._untraced.add_reading(1 + self._cluster.rank)  # so that the machines' readings differ
+        self._untraced.add_unknown_reading(self._cluster.rank)
 
     def _add_elements(self, values: Tensor) -> None:
         """Keeps the sums that Python or NumPy is most likely to form of a shard's elements."""
@@ -174,12 +190,16 @@ class OwnShards:
             if is_sum or is_gathered:
                 self._mark_numbers(inputs)
                 self._compare_numbers(call, inputs)
+            elif call.name in REDUCTIONS:  # such as a maximum
+                self._untraced.account()
             for tensor in inputs:
                 if isinstance(tensor, Marked):
                     self._prepare(tensor, call.name, is_sum, call.group)
         elif call.group is self.mesh_group:
-            if call.name in REDUCTIONS and _reduction_of(call) == "SUM":
-                self._compare_rows(call, tensors[0])
+            if call.name in REDUCTIONS:
+                self._untraced.account()
+                if _reduction_of(call) == "SUM":
+                    self._compare_rows(call, tensors[0])
         elif any(isinstance(each, Marked) for each in tensors):
             self._require_rows(call.group)
         for tensor in tree_leaves(call.arguments[:1]):
@@ -216,6 +236,7 @@ class OwnShards:
 
     def _prepare(self, tensor: Marked, name: str, is_sum: bool, group: Any) -> None:
         """Changes a marked input so that the collective is right, or raises ConfigurationError."""
+        self._untraced.account()
         values = marks.unmarked(tensor).data
         if name not in REDUCTIONS:
             # A flag or a mean means the same for any shard, and so does one rank's own statistic.

@@ -9,7 +9,11 @@ the program sums is judged by what has been read since the latest forward pass:
     equal           differs         cleared, as a loss is
     differ          is equal        cleared, as a learning rate is
     equal           is equal        it comes from the shards
-    differ          differs         unknown. If that recurs, steps are exact until the next verdict
+    differ          differs         unknown
+
+An unknown sum stops the run at the end of its iteration, if the program has read values for the
+first time, and no other collective has accounted for them. Otherwise, if it recurs, the steps are
+exact until the next verdict.
 
 This module has no I/O.
 """
@@ -35,6 +39,16 @@ class UntracedSums:
         self._calls = Counter[int]()  # by call stack
         self._cleared: dict[Place, Tensor] = {}  # a flag for each element
         self._unknown = Counter[Place]()  # the sums in a row without a verdict
+        self._has_values = False  # among the readings
+        self._is_accounted = False
+        self._has_unknown = False  # since the latest forward pass
+        self._has_other_use = False  # for the values that it has read in earlier iterations
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether values have left the shards, and an unknown sum is all that has followed."""
+        has_use = self._is_accounted or self._has_other_use
+        return self._has_values and self._has_unknown and not has_use
 
     @property
     def has_doubt(self) -> bool:
@@ -43,12 +57,23 @@ class UntracedSums:
 
     def begin_forward(self) -> None:
         """Forgets the readings. What a program sums after a forward pass mostly comes from that."""
+        self._has_other_use |= self._has_values and not self._is_accounted
+        self._has_values = self._is_accounted = self._has_unknown = False
         self._checksum = 0
         self._calls.clear()
 
     def add_reading(self, value: float) -> None:
         """Notes a number that has left the shards, or the sum of several."""
+        self._has_values = True
         self._checksum += hash(value) % MODULUS or 1
+
+    def add_unknown_reading(self, rank: int) -> None:
+        """Notes that some code may have read the shards of this `rank`."""
+        self._checksum += 1 + rank  # so that the machines' readings differ
+
+    def account(self) -> None:
+        """Notes a collective that is right for values of the shards."""
+        self._is_accounted = True
 
     def find_place(self, stack: int, tensor: Tensor) -> Place:
         """Counts a sum, and returns its place. One line may sum several metrics in turn."""
@@ -90,6 +115,7 @@ class UntracedSums:
         self._cleared[place] = cleared | (values.isfinite() & ~undecided)
         if undecided.any():
             self._unknown[place] += 1
+            self._has_unknown = True
         else:
             del self._unknown[place]
         return False

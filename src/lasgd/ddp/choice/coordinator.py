@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 from zlib import crc32
 
@@ -95,6 +95,8 @@ class Coordinator:
         """Whether the program has a GradScaler on any rank."""
         self.doubt = ""
         """Why steps must be exact for now, until a check has seen enough of them."""
+        self.last_check: Callable[[], None] = lambda: None
+        """Raises an error about the last iteration, which no forward pass follows."""
         self._say = self.monitor.say
         self.calls = CallLog(next(node for node in cluster.nodes if cluster.rank in node))
         program_calls.add_handler(self._on_call)

@@ -89,7 +89,10 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Dd
 
 
 def wait_ended() -> None:
-    """Prints the summary and disconnects. Raises PeerError if other ranks are still training."""
+    """Prints the summary and disconnects.
+
+    Raises PeerError if other ranks are still training, and ConfigurationError after a wrong sum.
+    """
     while _coordinators:
         _, coordinator = _coordinators.popitem()
         error = _find_exit_error()
@@ -104,6 +107,7 @@ def wait_ended() -> None:
         if isinstance(error, AssertionError) and monitor.totals.averaged_steps:
             report(REPLICAS_HINT)
         coordinator.wait_closed(_describe_exit(coordinator.cluster.rank, error))
+        coordinator.last_check()
 
 
 def current_coordinator() -> Coordinator:
@@ -175,7 +179,7 @@ def _scale_norms() -> None:
 def _wait_ended_at_exit() -> None:
     try:
         wait_ended()
-    except PeerError as error:
+    except LasgdError as error:
         report(str(error))
 
 
