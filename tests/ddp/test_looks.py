@@ -75,7 +75,6 @@ def test_a_line_that_logs_the_gradients_before_a_step_pauses_only_once():
 class Counter:
     is_possible = True
     awaits_step = False
-    may_be_training = True
     now = Moment(100, (100,))
     count = 0
 
@@ -138,6 +137,7 @@ def test_these_are_looks(watched, look):
 )
 def test_removing_a_reparametrization_is_a_look_and_training_with_it_is_not(add, remove):
     model, counter = Model(), Counter()
+    counter.now = Moment(0, (0,))
     add(model.blocks[0])
     with contextlib.closing(Looks([model], counter)):
         model(torch.ones(2))
@@ -148,6 +148,7 @@ def test_removing_a_reparametrization_is_a_look_and_training_with_it_is_not(add,
 
 def test_training_other_models_and_other_threads_do_not_look(watched):
     model, counter = watched
+    counter.now = Moment(0, (0,))
     model.train()(torch.ones(2))
     Model().eval().state_dict()
     thread = threading.Thread(target=model.state_dict)
@@ -164,13 +165,25 @@ def test_calling_a_layer_at_any_depth_is_a_look():
     assert counter.count == 1
 
 
-def test_a_forward_pass_with_gradients_is_a_look_if_it_bypasses_the_wrapper(watched):
+def test_a_rare_forward_pass_with_gradients_pauses_unless_its_line_trains(watched):
     model, counter = watched
-    counter.may_be_training = False
-    for step in range(100, 120):
+    counts = []
+    for step in range(100, 200, 20):
         counter.now = Moment(step, (step,))
+        model(torch.ones(2))  # which no backward pass follows
+        counts.append(counter.count)
         model(torch.ones(2))
-    assert counter.count == 1
+    assert counts == [1, 3, 4, 5, 6]
+
+
+def test_a_line_that_trains_with_gradients_may_validate_without_them(watched):
+    model, counter = watched
+    for step in range(60):
+        counter.now = Moment(step, (step,))
+        for has_gradients in [True] if step % 20 else [False, True]:
+            with torch.set_grad_enabled(has_gradients):
+                model(torch.ones(2))
+    assert counter.count == 3
 
 
 def test_listing_the_buffers_is_no_look_since_ddp_does_that_in_its_forward_pass(watched):

@@ -102,11 +102,37 @@ def test_the_mean_does_not_move_between_two_pauses_without_a_step(run, machines,
     assert before == after != later
 
 
-@smoke
-def test_a_validation_of_the_inner_module_needs_neither_eval_nor_no_grad(run):
-    ranks = run("validates_with_gradients")
+@pytest.mark.parametrize(
+    ("machines", "variables"),
+    [
+        (ONE_EACH, {"IS_INNER": "1"}),
+        pytest.param((0, 0, 1), {}, marks=smoke),
+        (TWO_EACH, {"WRAPPER": "fsdp"}),
+        pytest.param(TWO_EACH, {"WRAPPER": "zero2"}, marks=needs_deepspeed),
+        pytest.param(ONE_EACH, {"WRAPPER": "zero3"}, marks=needs_deepspeed),
+    ],
+    ids=str,
+)
+def test_a_validation_needs_neither_eval_nor_no_grad(run, machines, variables):
+    ranks = run("validates_with_gradients", machines, **variables)
     assert common(ranks, "seen")[-1] == common(ranks, "saved")
     assert ranks[0].result["pauses"] == 3
+
+
+@pytest.mark.parametrize(
+    ("machines", "variables"),
+    [
+        pytest.param((0, 0, 1), {"LASGD_WIRE": "int8"}, marks=smoke),
+        (ONE_EACH, {"LASGD_WIRE": "sparse"}),
+        (ONE_EACH, {"LASGD_WIRE": "fp32", "WRAPPER": "fsdp"}),
+    ],
+    ids=str,
+)
+def test_a_layer_that_is_not_trained_after_a_pause_stays_as_it_was(run, machines, variables):
+    ranks = run("stops_training_a_layer", machines, **variables)
+    idle, *trained = common(ranks, "changes")
+    assert idle < 1e-7 and min(trained) > 1e-3
+    assert ranks[0].result["averaged"] > 60
 
 
 def test_pauses_lose_no_progress(run):

@@ -107,11 +107,23 @@ def passes_without_steps():
 
 def validates_with_gradients():
     program = Program()
+    model = program.module if "IS_INNER" in os.environ else program.model
     seen = []
     for _ in range(3):
         program.train(20)
-        seen.append(cross_entropy(program.module(HELD_OUT[0]), HELD_OUT[1]).item())
+        seen.append(cross_entropy(model(HELD_OUT[0]), HELD_OUT[1]).item())
     return {"seen": seen, "saved": program.evaluate(program.saved()), **counts()}
+
+
+def stops_training_a_layer():
+    program = Program()
+    first, *others = program.optimizer.param_groups[0]["params"]
+    program.optimizer = torch.optim.AdamW([{"params": [first]}, {"params": others}], 0.005)
+    before = program.train(40).saved()
+    program.optimizer.param_groups[0]["lr"] = 0.0
+    after = program.train(40).saved()
+    pairs = zip(before.parameters(), after.parameters(), strict=True)
+    return {"changes": [(old - new).abs().max().item() for old, new in pairs], **counts()}
 
 
 def every_kind_of_look():

@@ -10,6 +10,7 @@ from collections.abc import Callable, Container
 import torch
 from torch import Tensor
 
+from lasgd.averaging.model.fragment_state import ResidualState
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.tensors.flat_layout import ModelFragment
 
@@ -63,3 +64,19 @@ def take_mean(
             views.zero_residual(names)
             entry.move("correct")
             fences.after_training_access()
+
+
+@torch.no_grad()
+def drop_progress(replica: Replica, selects: Callable[[Tensor], bool]) -> None:
+    """Leaves the selected tensors at the mean that `take_mean` has given them. It may block."""
+    names = {slot.name for slot in replica.layout.slots if selects(slot.tensor())}
+    if not names:
+        return
+    fences = replica.fences
+    with replica.store.lock:
+        fences.before_direct_access()
+        for entry in replica.store.states:
+            # In the other states, the residual's memory holds a copy or new weights.
+            if entry.state is ResidualState.CORRECTION:
+                entry.views.zero_residual(names)
+        fences.after_training_access()

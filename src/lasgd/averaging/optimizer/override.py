@@ -152,12 +152,22 @@ class HyperparameterOverride:
         """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
         if self._is_game:  # which an optimizer that has not stepped since does not know yet
             return 0.0
-        found = self._groups.get(id(parameter)) or self._groups.get(memory_key(parameter))
+        found = self._find_group(parameter)
         if found is None:
             self._group_sizes.clear()  # it has new memory, which the next step then registers
             return 0.0
+        return 0.0 if self.is_frozen(parameter) else self._momenta.get(found[0], 0.0)
+
+    def is_frozen(self, parameter: Tensor) -> bool:
+        """Returns whether a parameter was frozen, or had a rate of 0, in its optimizer's step."""
+        found = self._find_group(parameter)
+        if found is None:
+            return False
         key, stepped_id = found
-        return 0.0 if stepped_id in self._frozen.get(key, ()) else self._momenta.get(key, 0.0)
+        return stepped_id in self._frozen.get(key, ())
+
+    def _find_group(self, parameter: Tensor) -> tuple[_GroupKey, int] | None:
+        return self._groups.get(id(parameter)) or self._groups.get(memory_key(parameter))
 
     def describe(self, conditions: Conditions) -> str:
         """Describes the update of each distinct group under these conditions."""

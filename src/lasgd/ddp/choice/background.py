@@ -177,6 +177,7 @@ class BackgroundAveraging:
             averager.write_monitor.accept()
         with self._timer.spending("rounds_s"):
             averager.before_step()
+            self.pauses.before_step()
             self.pauses.constraints.before_step(averager.conditions().written)
             if self._merges_early:
                 averager.replica.merge_and_defer()

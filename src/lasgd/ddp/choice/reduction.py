@@ -44,8 +44,6 @@ class Reduction:
         self.has_drifted = False
         """Whether the replicas have taken local steps since they were last made equal."""
         self.expects_pass = False
-        self.may_be_training = True
-        """False while a call of the model would bypass its wrapper. Shards have no wrapper."""
         own = list(map(local_tensor, parameters))
         self.gradient_bytes = sum(each.nbytes for each in own)
         """The size of the dense gradients."""

@@ -11,7 +11,7 @@ import operator
 import os
 import threading
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
@@ -52,7 +52,7 @@ class Look(Enum):
     # Programs call `parameters()` and `modules()` for many reasons. Only a first or a rare call
     # from a place counts, as when they merge an adapter or update a target network.
     PARAMETERS = auto()
-    # A forward pass with gradients counts in the same way, unless it goes through the wrapper. A
+    # A forward pass with gradients counts in the same way, unless its place is known to train. A
     # validation may need gradients of its inputs, or simply lack `no_grad`.
     GRADIENTS = auto()
 
@@ -75,11 +75,6 @@ class Pauser(Protocol):
         """Whether the latest pass has had no step yet."""
         ...
 
-    @property
-    def may_be_training(self) -> bool:
-        """Whether a forward pass that begins now may belong to a synchronized training pass."""
-        ...
-
     def wait_mean(self, is_shared: bool) -> None:
         """Gives the model the mean, unless it has it."""
 
@@ -88,6 +83,8 @@ class Place:
     """When one line of the program has looked, through the same calls."""
 
     def __init__(self) -> None:
+        self.trains = False
+        """Whether a synchronized backward pass has directly followed one of its forward passes."""
         self._latest: Moment | None = None
         self._consecutive = deque([-math.inf] * 2, maxlen=2)  # the steps of the last such looks
 
@@ -124,7 +121,9 @@ class Looks:
         """True within a look or a forward pass, whose weights must stay as they are."""
         self._pauser = pauser
         self._owner = os.getpid(), threading.get_ident()
-        self._places: dict[int, Place] = {}
+        # One line may train with gradients, and validate without them.
+        self._places = defaultdict[tuple[int, Look], Place](Place)
+        self._latest_forward = Place(), 0  # with gradients, and the passes before it
         self._modules = weakref.WeakSet[nn.Module]()
         self._called = weakref.WeakSet[nn.Module]()
         for model in models:
@@ -169,18 +168,24 @@ class Looks:
     @torch._disable_dynamo
     def wait_look(self, look: Look) -> None:
         """Pauses if this look at a module that it `watches` is a pause."""
-        if look is Look.GRADIENTS and self._pauser.may_be_training:
-            return
         if not self._pauser.is_possible:
             return
         now = self._pauser.now
-        place = self._places.setdefault(hash_stack(), Place())
+        place = self._places[hash_stack(), look]
+        if look is Look.GRADIENTS:
+            self._add_forward(place, now.passes)
         if look in (Look.PARAMETERS, Look.GRADIENTS):
-            is_pause = place.is_rare(now, self._pauser.awaits_step)
+            is_pause = not place.trains and place.is_rare(now, self._pauser.awaits_step)
         else:
             is_pause = place.is_pause(now)
         if is_pause:
+            # A pass with gradients is not shared, since its place may depend on the rank's data.
             self._pauser.wait_mean(is_shared=look is Look.SHARED)
+
+    def _add_forward(self, place: Place, passes: int) -> None:
+        previous, earlier_passes = self._latest_forward
+        previous.trains |= passes > earlier_passes
+        self._latest_forward = place, passes
 
 
 _current: Looks | None = None

@@ -41,7 +41,6 @@ class WrappedModel(Protocol):
 
     coordinator: Any
     grid: Any
-    may_be_training: bool
 
     def find_root(self) -> nn.Module:
         """Returns the model."""
@@ -83,6 +82,7 @@ class Pauses:
         self._node = next(node for node in cluster.nodes if cluster.rank in node)
         self._reported: set[str] = set()
         self._is_ending = False
+        self._has_mean = False  # from a pause until the next step
 
         self._pieces = layout.cut(math.ceil(layout.size / PIECE_ELEMENTS))
         copies = self._find_copies()
@@ -115,11 +115,6 @@ class Pauses:
         """Whether the latest pass has had no step yet."""
         return self._watch.awaits_step
 
-    @property
-    def may_be_training(self) -> bool:
-        """Whether a forward pass that begins now may belong to a synchronized training pass."""
-        return any(each.may_be_training for each in self._reductions)
-
     def _find_copies(self) -> dict[Tensor, Mapping[int, Tensor]]:
         """Returns for each averaged tensor where the model keeps the mean of each source."""
         if not self._averager.is_member:
@@ -133,6 +128,13 @@ class Pauses:
         tensors = (each for one in self._reductions for each in one.find_model_weights())
         holder._parameters.update({str(index): each for index, each in enumerate(tensors)})
         return WriteDetector(FlatLayout(holder))
+
+    def before_step(self) -> None:
+        """Leaves the parameters that are no longer trained as the latest pause has shown them."""
+        override = self._averager.override
+        if self._has_mean and override is not None and self._averager.is_member:
+            pause.drop_progress(self._averager.replica, override.is_frozen)
+        self._has_mean = False
 
     def accept(self) -> None:
         """Records the current weights as the result of an optimizer."""
@@ -165,6 +167,7 @@ class Pauses:
         now = self.now
         if self._taken_at != now and self._wait_taken():
             self._taken_at = now
+            self._has_mean = True
             self._coordinator.monitor.totals.pauses += 1
         if self._refreshed_at != now and (is_shared or len(self._node) == 1):
             self._refreshed_at = now

@@ -104,14 +104,12 @@ class DistributedDataParallel(_Base):
             return super().forward(*inputs, **kwargs)
         finally:
             self.process_group = own_group
-            self._reduction.may_be_training = False
 
     @torch._disable_dynamo  # unlike torch.compiler.disable, it does not import the compiler yet
     def _prepare_forward(self) -> None:
         assert self._reduction is not None
         # DDP broadcasts its buffers in this group.
         self.process_group = self._reduction.begin_forward()
-        self._reduction.may_be_training = True
 
     def join_hook(self, **kwargs: Any) -> Any:
         """Supports uneven inputs as PyTorch's class does. The run then uses exact DDP."""

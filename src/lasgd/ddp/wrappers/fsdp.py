@@ -212,8 +212,8 @@ class _ShardedModule:
 
     @torch._disable_dynamo
     def _begin_method(self, original: Callable, module: nn.Module, *arguments: Any) -> Any:
-        if not torch.is_grad_enabled():
-            looks.wait_look(module, looks.Look.SHARED)
+        look = looks.Look.GRADIENTS if torch.is_grad_enabled() else looks.Look.SHARED
+        looks.wait_look(module, look)
         self._before_forward()
         return original(module, *arguments)
 

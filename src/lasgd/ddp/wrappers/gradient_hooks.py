@@ -38,7 +38,6 @@ class DdpReduction(Reduction):
         if self.shares_buffers is None:  # the attribute had another name before PyTorch 2.13
             self.shares_buffers = wrapper.broadcast_buffers
         self.wrapper = weakref.proxy(wrapper)
-        self.may_be_training = False
         self._world = wrapper.process_group
         self._group = self._world  # the process group of the current pass
         hook = self._on_gradient
