@@ -183,8 +183,9 @@ def test_a_group_has_no_outer_momentum_while_its_rate_is_zero():
     ("factor", "is_sparse", "limited"),
     [(0.01, False, 0.01), (0.9, False, 0.75), (0.01, True, 0.75)],
 )
-def test_the_outer_momentum_falls_as_fast_as_the_rate_for_a_cycle(factor, is_sparse, limited):
-    weight, optimizer = made(torch.optim.AdamW, lr=0.1)
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_the_outer_momentum_falls_as_fast_as_the_rate_for_a_cycle(kind, factor, is_sparse, limited):
+    weight, optimizer = made(torch.optim.AdamW, lr=kind(0.1))
     conditions = CONDITIONS._replace(cycle_steps=4, is_sparse=is_sparse)
     override = HyperparameterOverride([optimizer], lambda: conditions)
     stepped(weight, optimizer)

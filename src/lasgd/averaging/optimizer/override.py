@@ -287,7 +287,7 @@ class HyperparameterOverride:
                 own = own._replace(outer_momentum=0.0)
             family = self._family_of(optimizer, group)
             overrides, momentum = derive_update(family, group, own)
-            self._momenta[key] = min(momentum, self._add_rate(key, group.get("lr"), own))
+            self._momenta[key] = min(momentum, self._add_rate(key, _rate_as_number(group), own))
             self._frozen[key] = _find_frozen(optimizer, group)
             if splits and overrides and group["params"]:
                 overrides = self._split_group(optimizer, group, own, written)
@@ -300,9 +300,9 @@ class HyperparameterOverride:
             group.update(overrides)
             originals.append((values, _read_rate(group)))
 
-    def _add_rate(self, key: _GroupKey, rate: Any, conditions: Conditions) -> float:
+    def _add_rate(self, key: _GroupKey, rate: float | None, conditions: Conditions) -> float:
         """Records a group's learning rate, and returns the limit of its outer momentum."""
-        if not isinstance(rate, int | float):  # a tensor could synchronize a GPU
+        if rate is None:
             return 1.0
         rates = self._rates.setdefault(key, deque())
         rates.append(rate)
@@ -433,12 +433,19 @@ def _round_measurements(conditions: Conditions) -> Conditions:
 
 def _find_frozen(optimizer: Optimizer, group: Hyperparameters) -> set[int]:
     """Returns the ids of the parameters that the user's own momentum would not move either."""
-    rate = group.get("lr")
-    if not isinstance(rate, Tensor) and rate == 0:  # a tensor could synchronize a GPU
+    if _rate_as_number(group) == 0:
         return set(map(id, group["params"]))
     if getattr(optimizer, "is_view", False):  # its tensors never have gradients
         return set()
     return {id(each) for each in group["params"] if not each.requires_grad and each.grad is None}
+
+
+def _rate_as_number(group: Hyperparameters) -> float | None:
+    """Returns a group's learning rate, unless it has none or reading it would synchronize a GPU."""
+    rate = group.get("lr")
+    if isinstance(rate, Tensor) and rate.is_cpu and rate.numel() == 1:
+        return rate.item()
+    return rate if isinstance(rate, int | float) else None
 
 
 def _read_rate(group: Hyperparameters) -> _Rate:
