@@ -159,14 +159,14 @@ def each_rank_alone():
     agreement.IDLE_S = 0.2
     program = Program()
     losses = []
-    for turn in range(2 * dist.get_world_size()):
-        program.train(12)
-        if turn % dist.get_world_size() == RANK:
+    turns = 2 * dist.get_world_size()
+    for turn in range(turns + 1):
+        program.train(12)  # from one line, since the first pass from another would pause
+        if turn < turns and turn % dist.get_world_size() == RANK:
             time.sleep(0.7)  # until the rounds rest
             losses.append(program.evaluate(program.saved()))
         if turn < dist.get_world_size():
             dist.barrier()
-    program.train(12)
     time.sleep(1.5 * (RANK == 1))  # the others step on meanwhile
     late = program.evaluate(program.saved())
     return {"alone": losses, "late": late, "loss": program.train(12).evaluate()} | counts()
