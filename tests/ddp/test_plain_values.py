@@ -78,6 +78,11 @@ def test_a_first_reading_that_only_an_untraceable_sum_follows_stops_that_step(ru
         assert rank.output.count("has summed") == 1
 
 
+def test_a_sum_of_norms_from_several_steps_is_stopped(run):
+    for rank in run("accumulates_norms_of_shards"):
+        assert rank.code == 1 and "a sum of Python numbers that lasgd cannot trace" in rank.output
+
+
 def test_a_loss_may_be_summed_before_the_squares_that_were_read_from_shards(run):
     for rank in run("reads_shards_now_and_then", READS_EVERY="25", ALSO_SQUARES="1", STEPS="40"):
         assert rank.code == 0 and rank.result["is_averaging"]

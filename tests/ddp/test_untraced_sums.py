@@ -21,14 +21,14 @@ class Machines:
         for machine, reading in zip(self.both, readings, strict=True):
             machine.begin_forward()
             if reading is not None:
-                machine.add_reading(reading)
+                machine.add_reading(reading, is_exact)
         verdicts = []
         for values in sums:
             tensors = list(map(torch.tensor, values))
             (place,) = {machine.find_place(0, tensors[0]) for machine in self.both}
             first, second = self.both
-            sent = first.select(place, tensors[0], is_exact)
-            answer = second.select(place, tensors[1], is_exact)
+            sent = first.select(place, tensors[0])
+            answer = second.select(place, tensors[1])
             verdicts.append(sent and first.judge(place, sent, answer))
             verdicts.append(answer and second.judge(place, answer, sent))
         return any(verdicts)
@@ -93,3 +93,33 @@ def test_a_sum_is_not_suspect_if_the_program_also_reads_without_one():
     machines.iterate(UNEQUAL)
     machines.iterate(UNEQUAL, LOSSES)
     assert not any(each.is_suspect for each in machines.both)
+
+
+@pytest.mark.parametrize("last", [UNEQUAL, NOTHING], ids=["at once", "after a validation"])
+@pytest.mark.parametrize(("values", "is_stopped"), [(LOSSES, False), (SAME, True)])
+def test_a_sum_of_several_iterations_is_judged_once_all_were_exact(last, values, is_stopped):
+    machines = Machines()
+    for is_exact in (False, False, True):
+        machines.iterate(UNEQUAL)
+        machines.iterate(UNEQUAL, is_exact=is_exact)
+        assert not machines.iterate(last, LOSSES, is_exact=is_exact)
+    assert machines.has_doubt
+    machines.iterate(UNEQUAL, is_exact=True)
+    assert machines.iterate(last, values, is_exact=True) == is_stopped
+    assert machines.has_doubt == is_stopped
+
+
+def test_values_that_are_accounted_for_do_not_concern_a_later_sum():
+    machines = Machines()
+    for _ in range(2):
+        machines.iterate(UNEQUAL)
+        for machine in machines.both:
+            machine.account()
+        machines.iterate(NOTHING, LOSSES)
+    assert not machines.has_doubt
+
+
+def test_a_reading_at_the_start_does_not_stop_a_later_sum_of_the_learning_rate():
+    machines = Machines()
+    machines.iterate(EQUAL, is_exact=True)
+    assert not machines.iterate(NOTHING, SAME)

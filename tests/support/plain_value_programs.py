@@ -231,6 +231,20 @@ def reads_shards_now_and_then():
     return result | {"is_averaging": lasgd.stats()["lasgd/is_averaging"]}
 
 
+def accumulates_norms_of_shards():
+    model = shard(mlp())
+    norms = []
+
+    def backward():
+        loss_of(model).backward()
+        norms.append(model[0].weight.grad.to_local().norm().item())
+        if len(norms) == 10:
+            summed(torch.tensor(sum(norms) / 10))
+            norms.clear()
+
+    return train(model, 80, backward)
+
+
 def optimizers_on_shards():
     """Returns the loss and the number of compiled graphs for each kind of optimizer."""
     graphs = []

@@ -90,14 +90,14 @@ class OwnShards:
         program_calls.remove_handler(self._on_call)
 
     def begin_forward(self) -> None:
-        """Forgets the untraced readings, and in a training pass the traced numbers too."""
+        """Ends the checks of an iteration, and in a training pass forgets the traced numbers."""
         self.check_iteration()
         self._untraced.begin_forward()
         if torch.is_grad_enabled():
             self._numbers.clear()
             self._arrays.clear()
             if self._has_compiled_reading:  # which may run in any step, unnoticed
-                self._add_unknown_reading()
+                self._add_possible_reading()
 
     def check_iteration(self) -> None:
         """Raises ConfigurationError if a sum since the latest forward pass is suspect.
@@ -129,13 +129,13 @@ class OwnShards:
         elif function in marks.MEMORY:
             # An optimizer's kernels take addresses, and a compiler asks for the storage.
             if not self._coordinator.is_in_step and not torch.compiler.is_compiling():
-                self._add_unknown_reading()  # the memory may have been freed, or never allocated
+                self._add_possible_reading()  # the memory may have been freed, or never allocated
         elif plain_value is not None:
             values = zip(tensor.flatten().tolist(), plain_value.flatten().tolist(), strict=True)
             for number, plain_number in values:
                 self._numbers.add(function, number, plain_number)
                 if number != plain_number:
-                    self._untraced.add_reading(number)
+                    self._untraced.add_reading(number, self._coordinator.has_equal_replicas)
         else:
             if isinstance(result, np.ndarray):
                 self._arrays.append(weakref.ref(result))
@@ -145,10 +145,12 @@ class OwnShards:
         """Notes that code which is being compiled takes local shards, with unknown values."""
         if not self._coordinator.is_in_step:
             self._has_compiled_reading = True
-            self._add_unknown_reading()
+            self._add_possible_reading()
 
-    def _add_unknown_reading(self) -> None:
-        self._untraced.add_unknown_reading(self._cluster.rank)
+    def _add_possible_reading(self) -> None:
+        self._untraced.add_possible_reading(
+            self._cluster.rank, self._coordinator.has_equal_replicas
+        )
 
     def _add_elements(self, values: Tensor) -> None:
         """Keeps the sums that Python or NumPy is most likely to form of a shard's elements."""
@@ -157,7 +159,7 @@ class OwnShards:
         for part in values.flatten().split(tile_size(values)):
             exact = part.cpu().real.double()
             totals += torch.stack([exact.sum(), exact.norm(1), exact.dot(exact)])
-        self._untraced.add_reading(totals[0].item())
+        self._untraced.add_reading(totals[0].item(), self._coordinator.has_equal_replicas)
         if values.is_floating_point() and values.dim():
             for name, total in zip(("sum", "magnitudes", "squares"), totals, strict=True):
                 self._numbers.add(name, total.item(), self.share(total).item())
@@ -278,7 +280,7 @@ class OwnShards:
         if is_result or not (_may_hold_numbers(tensor) and tensor.is_floating_point()):
             return
         place = self._untraced.find_place(hash_stack(), tensor)
-        own = self._untraced.select(place, tensor, self._coordinator.has_equal_replicas)
+        own = self._untraced.select(place, tensor)
         if own is None:
             self._publish_doubt()
             return
