@@ -19,7 +19,7 @@ from lasgd.system.output import format_duration
 
 MACHINES = (2, 4, 8)
 CENSUS_DELAYS = (1, 10, 100)
-CENSUS_EFFICIENCY = {2: (1.0, 1.0, 1.0), 8: (0.90, 0.90, 0.76)}
+CENSUS_EFFICIENCY = {2: (1.0, 1.0, 1.0), 8: (0.91, 0.90, 0.76)}
 """The mean of the census by machines and by D, but at most 1 (docs/results/census.md)."""
 MAX_DELAY = 1000
 """The census is extrapolated no further than to this D."""
