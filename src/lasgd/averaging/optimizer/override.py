@@ -156,7 +156,8 @@ class HyperparameterOverride:
         if found is None:
             self._group_sizes.clear()  # it has new memory, which the next step then registers
             return 0.0
-        return 0.0 if self.is_frozen(parameter) else self._momenta.get(found[0], 0.0)
+        key, _ = found
+        return 0.0 if self.is_frozen(parameter) else self._momenta.get(key, 0.0)
 
     def is_frozen(self, parameter: Tensor) -> bool:
         """Returns whether a parameter was frozen, or had a rate of 0, in its optimizer's step."""

@@ -132,8 +132,8 @@ GRACE_S = 20.0
 
 REMEDY = (
     "Under averaging, gradients, training losses and a moving average of the weights differ "
-    "slightly between ranks. So does a validation that runs in every step, or with neither eval() "
-    "nor no_grad(). All-reduce such a value before a decision depends on it, or set LASGD_DDP=exact"
+    "slightly between ranks. So does a validation that runs in every step. All-reduce such a value "
+    "before a decision depends on it, or set LASGD_DDP=exact"
 )
 _ACTIONS = {"pass": "continues to train", "wrapper": "creates a new wrapper", "end": "has ended"}
 
