@@ -74,8 +74,8 @@ wheel:
 
 # Installs the extra that the target names, again whenever the requirements change. All of them include `train`.
 .venv/installed-%: pyproject.toml constraints.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null || { \
-	echo "lasgd needs Python 3.14 or newer, and '$(PYTHON)' is not: $$($(PYTHON) --version 2>&1)." \
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 12))' 2>/dev/null || { \
+	echo "lasgd needs Python 3.12 or newer, and '$(PYTHON)' is not: $$($(PYTHON) --version 2>&1)." \
 	"Choose another: make PYTHON=python3.14 install" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { \
 	echo "'$(PYTHON)' cannot create virtual environments; on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }

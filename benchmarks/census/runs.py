@@ -1,5 +1,7 @@
 """Names the runs of the census, and computes efficiencies from their stored losses."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -2,6 +2,8 @@
 with TCP streams.
 """
 
+from __future__ import annotations
+
 import contextlib
 import json
 import random

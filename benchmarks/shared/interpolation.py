@@ -1,5 +1,7 @@
 """Converts a difference in the final loss into a difference in time."""
 
+from __future__ import annotations
+
 import itertools
 import math
 from collections.abc import Iterable

@@ -228,7 +228,7 @@ def git(*arguments: str) -> str | None:
             check=True,
             env={**os.environ, "GIT_OPTIONAL_LOCKS": "0"},
         )
-    except OSError, subprocess.SubprocessError:
+    except (OSError, subprocess.SubprocessError):
         return None
     return process.stdout.strip()
 

@@ -22,8 +22,8 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-if sys.version_info < (3, 14):  # noqa: UP036  pip does not check a folder on PYTHONPATH
-    raise ImportError(f"lasgd needs Python 3.14 or later, but {sys.executable} is older")
+if sys.version_info < (3, 12):  # noqa: UP036  pip does not check a folder on PYTHONPATH
+    raise ImportError(f"lasgd needs Python 3.12 or later, but {sys.executable} is older")
 
 from lasgd.errors import (
     ConfigurationError,

@@ -1,5 +1,7 @@
 """The entry point of `lasgd`, `python -m lasgd` and `torchrun -m lasgd train ...`."""
 
+from __future__ import annotations
+
 import os
 import sys
 

@@ -11,6 +11,8 @@
 Each message states what happened, where (rank and round), what was expected, and what to do.
 """
 
+from __future__ import annotations
+
 import difflib
 import re
 from collections.abc import Iterable, Sequence

@@ -179,7 +179,7 @@ def test_replicas_stay_equal_however_the_last_micro_batch_is_run(last):
 
 def test_buffers_are_equal_at_the_end():
     (first, _), (second, _) = raise_any(run_ranks(make=Normed))
-    assert all(map(torch.equal, first.buffers(), second.buffers(), strict=True))
+    assert all(itertools.starmap(torch.equal, zip(first.buffers(), second.buffers(), strict=True)))
 
 
 def test_a_parameter_may_take_no_part_in_the_loss():

@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable
+from itertools import starmap
 from typing import Any
 
 import pytest
@@ -130,7 +131,9 @@ def test_ranks_learn_and_end_identical_and_only_changing_buffers_travel_uncompre
 def test_without_any_update_the_model_keeps_its_bits():
     models = [create_model() for _ in range(RANKS)]
     raise_any(train(models, lr=0.0))
-    assert all(map(torch.equal, models[0].parameters(), create_model().parameters(), strict=True))
+    assert all(
+        starmap(torch.equal, zip(models[0].parameters(), create_model().parameters(), strict=True))
+    )
 
 
 @pytest.mark.slow

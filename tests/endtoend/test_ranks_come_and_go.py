@@ -117,7 +117,7 @@ class Run:
         """The round and the members that this rank has noted last."""
         try:
             round_, *members = json.loads((self.folder / name).with_suffix(".now").read_text())
-        except OSError, ValueError:
+        except (OSError, ValueError):
             return 0, ()
         return round_, tuple(members)
 

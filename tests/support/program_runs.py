@@ -1,5 +1,7 @@
 """Runs commands as the machines of a run, each in a folder of its own."""
 
+from __future__ import annotations
+
 import json
 import os
 import signal

@@ -9,6 +9,8 @@
 With `deliver_at_once=True` every collective succeeds as soon as all ranks have joined it.
 """
 
+from __future__ import annotations
+
 import threading
 import time
 from collections.abc import Callable

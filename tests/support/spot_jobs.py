@@ -1,5 +1,7 @@
 """Runs a job under `lasgd run` on machines with private folders, and takes machines away."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 import random

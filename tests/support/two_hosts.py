@@ -5,6 +5,8 @@ Each is set up as Debian does it: its own name stands for 127.0.1.1, and the oth
 other's address.
 """
 
+from __future__ import annotations
+
 import contextlib
 import ctypes
 import os

@@ -50,7 +50,9 @@ def exact():
     totals_s = [0.0, 0.0]
     for index in [0, 1, 1, 0] * STEPS:
         totals_s[index] += duration_s(next, trainings[index])
-    is_identical = all(map(torch.equal, *(model.parameters() for model in models), strict=True))
+    is_identical = all(
+        itertools.starmap(torch.equal, zip(*(model.parameters() for model in models), strict=True))
+    )
     return {"ddp_s": totals_s[0], "lasgd_s": totals_s[1], "is_identical": is_identical}
 
 

@@ -8,6 +8,8 @@ runs         what `attach` does differently for them
 LASGD itself is averaging/lasgd.py.
 """
 
+from __future__ import annotations
+
 from lasgd.algorithms.registry import Algorithm
 from lasgd.averaging.interface.requests import (
     AllReduceMean,

@@ -5,6 +5,8 @@ StepOptimizer until a hook reports that the script has done that work. Any other
 all-reduce, is answered within the hook, and blocks the training.
 """
 
+from __future__ import annotations
+
 import math
 import queue
 import time

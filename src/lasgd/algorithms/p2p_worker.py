@@ -4,6 +4,8 @@ An algorithm's `compute` coroutine sends and receives on the training thread. It
 coroutine, if it has one, runs on a second background thread. Each coroutine reads its own channel.
 """
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable
 from typing import Any

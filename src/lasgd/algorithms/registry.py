@@ -1,5 +1,7 @@
 """Looks up training algorithms by name."""
 
+from __future__ import annotations
+
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace

@@ -1,5 +1,7 @@
 """What `attach` does differently for a baseline or a custom algorithm than for LASGD."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Iterator, Mapping
 from typing import Any, cast

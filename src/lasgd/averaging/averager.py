@@ -12,6 +12,8 @@ It runs the two coroutines of lasgd.py: `compute` within these calls, and `commu
 communicator's thread. `OptimizerHooks` makes the calls for a loop that cannot be edited.
 """
 
+from __future__ import annotations
+
 import contextlib
 import itertools
 import logging

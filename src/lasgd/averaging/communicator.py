@@ -12,6 +12,8 @@ While the run lasts, only this thread uses the group, because collectives are ma
 order. If the thread fails, it stores the error in the lifecycle, for the training thread.
 """
 
+from __future__ import annotations
+
 import queue
 import threading
 import time

@@ -31,6 +31,8 @@ weights, outer momentum, compression, external writes and recovery are our addit
 Each is described below where it is used, and in detail in docs/explanation/algorithms.md.
 """
 
+from __future__ import annotations
+
 from dataclasses import dataclass, replace
 
 from lasgd.averaging.agreement.run_state import EndReason, RunState

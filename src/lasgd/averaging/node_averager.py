@@ -16,6 +16,8 @@ step boundaries:
 With short steps, the exchange runs only every few steps, and corrections are deferred until then.
 """
 
+from __future__ import annotations
+
 import copy
 import math
 from collections.abc import Sequence

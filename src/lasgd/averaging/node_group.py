@@ -1,5 +1,7 @@
 """The connection between the ranks of a multi-GPU node, and the broadcasts of their weights."""
 
+from __future__ import annotations
+
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

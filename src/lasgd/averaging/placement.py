@@ -6,6 +6,8 @@ decides by itself, because the mean has the same bits in both places.
 See docs/reference/systems.md#gpu-memory.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 
 import torch

@@ -4,6 +4,8 @@ compression/compressed_all_reduce.py has the arithmetic of compressed rounds. Th
 their data.
 """
 
+from __future__ import annotations
+
 import itertools
 import logging
 import math

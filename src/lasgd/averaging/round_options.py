@@ -1,5 +1,7 @@
 """The options of an `Averager`. Those of the rounds have their defaults in the environment."""
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,6 +3,8 @@
 torchrun gives each rank one thread, although a GPU host has many cores for each GPU.
 """
 
+from __future__ import annotations
+
 import contextlib
 import ctypes
 

@@ -6,6 +6,8 @@ agreed pace, and so take no more CPU time. Ranks whose steps end together gain m
 the program has a collective in each step.
 """
 
+from __future__ import annotations
+
 import math
 import threading
 import time

@@ -4,6 +4,8 @@ Exit codes are 0 for success, 1 for an error during the run, 2 for invalid optio
 for an interrupt. Subcommands import torch lazily to keep --help fast.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import sys

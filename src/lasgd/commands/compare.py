@@ -1,5 +1,7 @@
 """The `lasgd compare` command, which trains with several algorithms, conditions and seeds."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Iterable
 from pathlib import Path

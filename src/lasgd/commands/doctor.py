@@ -1,5 +1,7 @@
 """The `lasgd doctor` command, which diagnoses problems of a host and its network."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 

@@ -1,5 +1,7 @@
 """Checks this host's packages, memory, GPUs, network interface, name, limits and disk."""
 
+from __future__ import annotations
+
 import os
 import platform
 import shutil

@@ -1,5 +1,7 @@
 """The commands `lasgd predict` and `lasgd evaluate`, which use the model of a finished run."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 from json import dumps

@@ -1,5 +1,7 @@
 """The `lasgd lighthouse` command, which runs the rendezvous server of an elastic run."""
 
+from __future__ import annotations
+
 import time
 from typing import Annotated
 

@@ -3,6 +3,8 @@
 The settings come from the command line, a preset and a resumed run.
 """
 
+from __future__ import annotations
+
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path

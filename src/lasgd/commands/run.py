@@ -1,5 +1,7 @@
 """The `lasgd run` command, which runs a training program on this machine as part of a run."""
 
+from __future__ import annotations
+
 import re
 import tempfile
 import time

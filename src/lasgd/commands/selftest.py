@@ -1,5 +1,7 @@
 """The `lasgd selftest` command, which checks DDP training and forecasts its speed."""
 
+from __future__ import annotations
+
 import os
 import re
 from pathlib import Path

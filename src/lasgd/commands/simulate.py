@@ -1,5 +1,7 @@
 """The `lasgd simulate` command, which trains on a simulated cluster in virtual time."""
 
+from __future__ import annotations
+
 from typing import Annotated
 
 from lasgd.commands.options import FLATTEN, CommonPath, resolve_settings

@@ -1,5 +1,7 @@
 """The `lasgd train` command, which launches the local ranks or runs as one rank of torchrun."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 from collections.abc import Mapping, Sequence

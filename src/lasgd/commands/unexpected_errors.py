@@ -1,5 +1,7 @@
 """Reports unexpected exceptions as a short message, and saves their traceback to a file."""
 
+from __future__ import annotations
+
 import contextlib
 import tempfile
 import traceback

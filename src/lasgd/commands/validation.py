@@ -3,6 +3,8 @@
 It also resolves --nodes, which makes the ranks of a node one DDP replica.
 """
 
+from __future__ import annotations
+
 from pathlib import Path
 from typing import Literal
 

@@ -1,5 +1,7 @@
 """The `lasgd watch` command, which displays the live progress of a run."""
 
+from __future__ import annotations
+
 import time
 from json import dumps
 from pathlib import Path

@@ -11,6 +11,8 @@ LASGD_RUN=FOLDER records the run for `lasgd watch` and TensorBoard.
 LASGD_OPTIMIZER_FAMILY=unchanged leaves the optimizer's hyperparameters as they are.
 """
 
+from __future__ import annotations
+
 import importlib.util
 import os
 import sys

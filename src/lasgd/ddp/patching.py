@@ -3,6 +3,8 @@
 An import hook makes each replacement when the program imports its module, also in child processes.
 """
 
+from __future__ import annotations
+
 import functools
 import os
 from pathlib import Path

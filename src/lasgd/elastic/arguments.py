@@ -1,5 +1,7 @@
 """Validates and normalizes the arguments of `lasgd.attach`."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import Any
 

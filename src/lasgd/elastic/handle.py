@@ -1,5 +1,7 @@
 """The object that `lasgd.attach` returns, through which a training loop controls the averaging."""
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from types import TracebackType

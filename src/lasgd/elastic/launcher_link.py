@@ -4,6 +4,8 @@
 model if no script can be expected to save it.
 """
 
+from __future__ import annotations
+
 import atexit
 import contextlib
 import logging

@@ -1,5 +1,7 @@
 """The steps of `attach`, which connect the ranks, compare their plans and equalize the weights."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager

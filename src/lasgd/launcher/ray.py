@@ -4,6 +4,8 @@ It uses only Ray's public API, and therefore cannot remove the barrier from `ray
 makes that call fail instead of hang (docs/explanation/launcher.md#ray-train).
 """
 
+from __future__ import annotations
+
 import contextlib
 import logging
 import os

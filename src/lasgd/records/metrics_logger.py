@@ -4,6 +4,8 @@ The training thread only queues values. A background thread reads them once per 
 them to the sinks, which may be slow or fail without affecting training.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import threading

@@ -1,5 +1,7 @@
 """Writes the live statistics of any kind of run to its folder."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Mapping
 from dataclasses import asdict

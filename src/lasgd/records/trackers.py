@@ -1,5 +1,7 @@
 """Logs a run to experiment trackers: TensorBoard, Weights & Biases, or a user-defined one."""
 
+from __future__ import annotations
+
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -3,6 +3,8 @@
 A check raises CheckError if it fails. It returns the reason if it does not apply, and else nothing.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import math

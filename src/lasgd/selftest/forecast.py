@@ -1,5 +1,7 @@
 """Measures DDP and lasgd on a model with the user's size and step time."""
 
+from __future__ import annotations
+
 import functools
 import gc
 import os

@@ -1,5 +1,7 @@
 """The results of the self-test, and the text that is printed and saved."""
 
+from __future__ import annotations
+
 import re
 from collections.abc import Iterable, Sequence
 from enum import IntEnum

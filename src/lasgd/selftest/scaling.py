@@ -9,6 +9,8 @@ n machines, a step of c seconds and a ring all-reduce of T(bytes) seconds:
 e is the statistical efficiency that the census has measured for n and D = T(model) / c.
 """
 
+from __future__ import annotations
+
 import math
 from dataclasses import dataclass
 from typing import NamedTuple

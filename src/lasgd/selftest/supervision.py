@@ -3,6 +3,8 @@
 The supervisors use only the launcher's store, so they can still report if the process group fails.
 """
 
+from __future__ import annotations
+
 import contextlib
 import getpass
 import os
@@ -258,7 +260,7 @@ class Supervisor:
     def _count_failures(self, added: int) -> int:
         try:
             return self._store.add("failures", added)
-        except LasgdError, dist.DistError:  # the store has ended with its machine
+        except (LasgdError, dist.DistError):  # the store has ended with its machine
             return 1
 
     def _read_results(self, folder: Path) -> None:

@@ -5,6 +5,8 @@
 The stacks of all threads go to the standard error stream after a crash, an exception or SIGTERM.
 """
 
+from __future__ import annotations
+
 import faulthandler
 import os
 import sys

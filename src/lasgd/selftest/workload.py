@@ -1,5 +1,7 @@
 """A synthetic training with any number of parameters and any step time, which needs no data."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import math

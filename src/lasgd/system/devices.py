@@ -10,6 +10,8 @@ Copies between MPS and the host always block here, because asynchronous ones are
 (pytorch#139550). Other modules distinguish only the CPU from a GPU.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import time
@@ -218,7 +220,7 @@ def read_memory(device: torch.device) -> DeviceMemory | None:
     module = _module(device)
     try:
         free_bytes, _ = module.mem_get_info(device)
-    except RuntimeError, AttributeError:  # as on integrated Intel GPUs
+    except (RuntimeError, AttributeError):  # as on integrated Intel GPUs
         return None
     return DeviceMemory(
         capacity_bytes=free_bytes + module.memory_reserved(device),

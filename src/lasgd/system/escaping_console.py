@@ -3,6 +3,8 @@
 It is a separate module because the library must not import rich.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from typing import Any
 

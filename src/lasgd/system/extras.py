@@ -1,5 +1,7 @@
 """Checks the dependencies, and names what to install if a package is missing or too old."""
 
+from __future__ import annotations
+
 import re
 from importlib.util import find_spec
 

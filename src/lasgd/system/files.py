@@ -4,6 +4,8 @@ A private file is one that only the user can read. Linux and macOS restrict it b
 ignores modes, so there the file gets an access control list.
 """
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import hashlib
@@ -104,7 +106,7 @@ def try_lock(descriptor: int, is_shared: bool) -> bool:
     mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
     try:
         fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
-    except BlockingIOError, PermissionError:
+    except (BlockingIOError, PermissionError):
         return False
     return True
 

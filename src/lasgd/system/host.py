@@ -1,5 +1,7 @@
 """Which operating system this is, and what it reports about the machine and its resources."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 import platform
@@ -163,6 +165,6 @@ def available_memory_bytes() -> int:
         statistics = dict(map(str.split, (CGROUP / "memory.stat").read_text().splitlines()))
         # Reading a dataset fills the page cache, which the kernel frees when memory is needed.
         used -= int(statistics["active_file"]) + int(statistics["inactive_file"])
-    except OSError, ValueError, KeyError:  # there is no control group, or its limit is "max"
+    except (OSError, ValueError, KeyError):  # there is no control group, or its limit is "max"
         return available
     return min(available, max(0, limit - used))

@@ -6,6 +6,8 @@ swallowed or turned into an ImportError. Code that must clean up, such as archiv
 `raise_on_sigint`. Training uses `graceful_stop`.
 """
 
+from __future__ import annotations
+
 import os
 import signal
 import threading

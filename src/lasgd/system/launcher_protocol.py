@@ -4,6 +4,8 @@ A rank writes its state, its process ID and that it has called `attach`. The lau
 run is over.
 """
 
+from __future__ import annotations
+
 import atexit
 import contextlib
 import os

@@ -3,6 +3,8 @@
 The output fails, for example, in `lasgd train | head`.
 """
 
+from __future__ import annotations
+
 import contextlib
 import logging
 import os

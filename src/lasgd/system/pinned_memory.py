@@ -4,6 +4,8 @@ PyTorch's allocator suits batches: it rounds each size up to a power of two, and
 freed. Both would waste gigabytes on buffers that are as large as a model.
 """
 
+from __future__ import annotations
+
 import contextlib
 import weakref
 from collections import deque

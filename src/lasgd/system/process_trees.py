@@ -3,6 +3,8 @@
 Linux and macOS have process groups. On Windows, a job object takes their place.
 """
 
+from __future__ import annotations
+
 import contextlib
 import ctypes
 import os

@@ -1,5 +1,7 @@
 """Runs a Python script or module in this process, as the command `python` would."""
 
+from __future__ import annotations
+
 import os
 import runpy
 import sys

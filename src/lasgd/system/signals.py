@@ -6,6 +6,8 @@ when another process releases it. A process that a signal kills exits with the n
 signal, which is what `subprocess` reports on the other systems.
 """
 
+from __future__ import annotations
+
 import _thread
 import contextlib
 import faulthandler

@@ -1,5 +1,7 @@
 """The kernel's TCP features: blocking new connections, reserving ports, and limiting the rate."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 import socket

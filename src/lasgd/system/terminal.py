@@ -1,5 +1,7 @@
 """The encoding of a command's output, and the quoting of commands that the user is to paste."""
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import io

@@ -1,5 +1,7 @@
 """Timeouts for waiting on other ranks and threads."""
 
+from __future__ import annotations
+
 import time
 
 POLL_INTERVAL_S = 0.05

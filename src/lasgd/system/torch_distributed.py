@@ -5,6 +5,8 @@ can be imported, but it has only `is_available`. Other modules may therefore use
 annotations and in functions, but not while they are imported.
 """
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Callable
 from typing import Any

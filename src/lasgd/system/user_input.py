@@ -1,5 +1,7 @@
 """Reads environment variables and pasted text as people and their tools write them."""
 
+from __future__ import annotations
+
 import os
 import string
 from collections.abc import Mapping

@@ -4,6 +4,8 @@ This module can be imported only on Windows. The calls come from pywin32, whose 
 to OSError.
 """
 
+from __future__ import annotations
+
 import contextlib
 import msvcrt
 import os

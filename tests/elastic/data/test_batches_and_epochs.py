@@ -2,7 +2,7 @@
 runs.
 """
 
-from itertools import islice
+from itertools import islice, starmap
 
 import pytest
 import torch
@@ -318,4 +318,4 @@ def test_algorithms_that_wait_in_their_steps_have_a_mean_after_every_epoch(algor
         return means
 
     first, second = raise_any(wait_all([lambda: rank(0), lambda: rank(1)]))
-    assert len(first) == 3 and all(map(torch.equal, first, second, strict=True))
+    assert len(first) == 3 and all(starmap(torch.equal, zip(first, second, strict=True)))

@@ -1,5 +1,7 @@
 """The roster says who is in, by a clock of the test's own."""
 
+from __future__ import annotations
+
 import json
 
 import pytest

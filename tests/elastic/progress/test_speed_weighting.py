@@ -1,5 +1,7 @@
 """Weighting by speed makes slow ranks add to a fast one, and leaves equal ranks as they are."""
 
+from __future__ import annotations
+
 import json
 import math
 from collections.abc import Callable, Sequence

@@ -1,5 +1,7 @@
 """The parts of the recipe for ImageNet, each by itself, and the preset that puts them together."""
 
+from itertools import starmap
+
 import pytest
 import torch
 from torch import nn
@@ -46,7 +48,7 @@ def test_channels_last_changes_how_filters_lie_in_memory_and_nothing_else():
     assert last == pytest.approx(plain, rel=1e-5)
     filters = [p for p in other.parameters() if p.dim() == 4 and p.shape[1] > 1]
     assert filters and all(p.is_contiguous(memory_format=torch.channels_last) for p in filters)
-    assert all(map(torch.equal, one.parameters(), other.parameters(), strict=True))
+    assert all(starmap(torch.equal, zip(one.parameters(), other.parameters(), strict=True)))
 
 
 def test_biases_and_norms_are_not_decayed_if_so_asked():

@@ -57,7 +57,9 @@ def test_only_the_tensors_that_differ_travel_and_only_to_ranks_that_lack_some(re
     tensors = [[tensor.clone() for tensor in wanted] for _ in range(4)]
     tensors[0][0][-1] = tensors[3][1][0] = 7
     on_all_ranks(4, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S, source=1))
-    assert all(all(map(torch.equal, own, wanted, strict=True)) for own in tensors)
+    assert all(
+        all(itertools.starmap(torch.equal, zip(own, wanted, strict=True))) for own in tensors
+    )
     differing_bytes = wanted[0].nbytes + wanted[1].nbytes
     assert [received[rank] for rank in range(4)] == [differing_bytes, 0, 0, differing_bytes]
 
@@ -67,7 +69,7 @@ def test_known_tensors_do_not_travel_and_a_rank_may_want_none(received):
     tensors = [wanted, [], [torch.zeros(100), torch.zeros(3)]]
     known = [wanted[0].view(10, 10)]
     on_all_ranks(3, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S, known=known))
-    assert all(map(torch.equal, tensors[2], wanted, strict=True))
+    assert all(itertools.starmap(torch.equal, zip(tensors[2], wanted, strict=True)))
     assert [received[rank] for rank in range(3)] == [0, 0, wanted[1].nbytes]
 
 
@@ -138,7 +140,7 @@ def test_tensors_of_any_dtype_and_strides_arrive_and_the_source_may_be_in_a_back
     loss = (torch.ones(1, requires_grad=True) * tensors[0][0]).sum()
     on_all_ranks(2, lambda group: wait_broadcast(group, tensors[group.rank], LIMIT_S))
     loss.backward()  # raises if a saved tensor was modified in place
-    assert all(map(torch.equal, tensors[1], make(0), strict=True))
+    assert all(itertools.starmap(torch.equal, zip(tensors[1], make(0), strict=True)))
 
 
 def test_ranks_with_equal_weights_start_after_exchanging_only_settings_and_digests(received):

@@ -125,7 +125,7 @@ def _mutate_frame(frame: bytes, generator: random.Random) -> bytes:
     try:
         root = [json.loads(frame.decode())]
         container, key = _choose_place(root, generator)
-    except ValueError, RecursionError:
+    except (ValueError, RecursionError):
         at = generator.randrange(len(frame) + 1)
         return (
             frame[:at]

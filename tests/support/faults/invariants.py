@@ -22,6 +22,8 @@ faults have recorded.
 Sets of steps are integers with one bit per step (workload.py).
 """
 
+from __future__ import annotations
+
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator

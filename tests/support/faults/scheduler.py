@@ -6,6 +6,8 @@ can be frozen, like with SIGSTOP, and killed, like with SIGKILL. `virtual_module
 `threading` and `queue` on top of this.
 """
 
+from __future__ import annotations
+
 import contextlib
 import heapq
 import itertools

@@ -3,6 +3,8 @@
 Like NCCL, a group creates its communicator at its first collective, and refuses tensors on the CPU.
 """
 
+from __future__ import annotations
+
 import functools
 import inspect
 from collections.abc import Callable

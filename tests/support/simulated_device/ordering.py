@@ -7,6 +7,8 @@ complete only when a thread has waited for it, or has been told by `query` that 
 Callers hold the device's lock.
 """
 
+from __future__ import annotations
+
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import NamedTuple

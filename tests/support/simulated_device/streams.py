@@ -1,5 +1,7 @@
 """Streams and events, with the interfaces of `torch.Stream` and `torch.Event`."""
 
+from __future__ import annotations
+
 import contextlib
 from collections import Counter
 

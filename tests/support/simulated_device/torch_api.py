@@ -4,6 +4,8 @@ Where PyTorch's Python code only wraps `torch._C`, the functions of `torch._C` a
 the real wrappers run. A module gets only what the real one has.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import types

@@ -21,6 +21,8 @@ each rank's own steps; any optimizer may be used; the run ends with an exact ave
 exchange.
 """
 
+from __future__ import annotations
+
 import random
 from dataclasses import dataclass
 from enum import IntEnum

@@ -13,6 +13,8 @@ s_j - s_i), where s is H steps old. Differences from the paper: any optimizer ma
 ends with an exact average.
 """
 
+from __future__ import annotations
+
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 

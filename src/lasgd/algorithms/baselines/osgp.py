@@ -15,6 +15,8 @@ Difference from the paper: there, a rank blocks once a message is tau steps late
 blocks, staleness is unbounded, and a slow rank's exchanges do not wait for its local steps.
 """
 
+from __future__ import annotations
+
 from itertools import count
 
 from lasgd.algorithms.baselines.sgp import AlgorithmSettings, push_sum

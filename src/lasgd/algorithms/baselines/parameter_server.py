@@ -20,6 +20,8 @@ Differences from the sources: each worker has its own optimizer, and thus its ow
 server holds the whole vector; the run ends with an exact average of the workers' replicas.
 """
 
+from __future__ import annotations
+
 from dataclasses import dataclass
 
 from lasgd.algorithms.baselines.subroutines import local_steps

@@ -15,6 +15,8 @@ updates z, not x (if all ranks take part in every round, all w_i stay 1, and bot
 run ends with an exact average of the z_i.
 """
 
+from __future__ import annotations
+
 from collections.abc import Generator
 from dataclasses import dataclass
 from itertools import count

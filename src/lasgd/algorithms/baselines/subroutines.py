@@ -1,5 +1,7 @@
 """What the baselines share: local steps, rounds of only the status, and weighted means."""
 
+from __future__ import annotations
+
 from torch import Tensor
 
 from lasgd.averaging.agreement.run_state import RunState

@@ -12,6 +12,8 @@ n is `world_size`. Difference from the sources: buffers (BatchNorm's statistics)
 the gradients.
 """
 
+from __future__ import annotations
+
 import torch
 
 from lasgd.averaging.agreement.run_state import RunState

@@ -12,6 +12,8 @@ For sgp and osgp the graph is directed. Every rank divides its weight equally be
 targets, so the columns of the mixing matrix P sum to 1.
 """
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 
 from lasgd.errors import unknown_name_error

@@ -9,6 +9,8 @@ The training thread triggers `start` and `close`, the communicator thread trigge
 `average`, and any thread may trigger `fail`. Events that arrive after `close` have no effect.
 """
 
+from __future__ import annotations
+
 import threading
 from enum import Enum
 

@@ -6,6 +6,8 @@ the link, and `RoundFormat` adds the exceptions for ranks that join, leave or re
 decides which of the two rules for external writes applies (model/external_writes.py).
 """
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal

@@ -22,6 +22,8 @@ Ranks may have different systems and versions of Python. Decisions therefore use
 that round alike everywhere: `math.fsum` and `math.sqrt`, but not `sum`, `**` or `math.exp`.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping, Sequence
 from enum import Enum

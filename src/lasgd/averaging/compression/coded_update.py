@@ -1,5 +1,7 @@
 """The update of the mean in a compressed round, which stays encoded until it is added."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import dataclass
 

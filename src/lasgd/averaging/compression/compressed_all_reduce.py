@@ -40,6 +40,8 @@ additions, whose results IEEE 754 prescribes. Everything else is computed by one
 its device may divide, fuse and sum as it likes.
 """
 
+from __future__ import annotations
+
 import itertools
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

@@ -21,6 +21,8 @@ updates by a + p steps. The controller balances these costs with p = max(0.8 h, 
 which was fitted to a small language model.
 """
 
+from __future__ import annotations
+
 import math
 import statistics
 from collections.abc import Mapping

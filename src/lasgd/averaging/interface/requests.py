@@ -8,6 +8,8 @@ algorithm.
 Training blocks if `compute` yields anything but ComputeGradient, StepOptimizer or Send.
 """
 
+from __future__ import annotations
+
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum

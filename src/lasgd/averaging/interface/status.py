@@ -7,6 +7,8 @@ Each rank fills only its own row. The sum of all ranks' headers is the status ta
 receive the same table, so the functions that read it return the same values on every rank.
 """
 
+from __future__ import annotations
+
 import math
 import statistics
 from array import array

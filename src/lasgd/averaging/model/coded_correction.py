@@ -8,6 +8,8 @@ That spares the passes that would rebuild s and read m, which on a host are boun
 After such a round, the send buffer holds d in place of s, so only this module may read it.
 """
 
+from __future__ import annotations
+
 import torch
 from torch import Tensor
 

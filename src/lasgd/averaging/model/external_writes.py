@@ -21,6 +21,8 @@ out, and the leader then broadcasts the written tensors (elastic/loop/ending.py)
 Unfreezing parameters counts as a write. See docs/explanation/external-writes.md.
 """
 
+from __future__ import annotations
+
 import math
 from collections import deque
 from collections.abc import Iterable

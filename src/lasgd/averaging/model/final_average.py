@@ -12,6 +12,8 @@ Baselines that block use `adopt` and `apply` for every average, on the training 
 defines the symbols.
 """
 
+from __future__ import annotations
+
 import torch
 
 from lasgd.averaging.interface.requests import AllReduceInput, AllReduceResult, FailedResponse

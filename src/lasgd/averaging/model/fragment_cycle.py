@@ -4,6 +4,8 @@
 upcoming fragments the training thread copies for the communicator after a step.
 """
 
+from __future__ import annotations
+
 import math
 import sys
 from collections import deque

@@ -16,6 +16,8 @@ While r is empty, its memory is free and holds that copy, so the copy costs no m
 correction then overwrites it.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum

@@ -12,6 +12,8 @@ For a GPU model, these tensors are either on the GPU or offloaded to the host (f
 replica.py says which thread may write each tensor.
 """
 
+from __future__ import annotations
+
 import math
 import threading
 from collections.abc import Callable, Mapping

@@ -5,6 +5,8 @@
 The rank's contribution x + r stays as it is, so the next merge gives its own progress back.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Container
 
 import torch

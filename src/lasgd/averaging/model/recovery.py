@@ -12,6 +12,8 @@ until all fragments have a mean, so the model never mixes good weights with bad 
 joins or returns catches up in the same way.
 """
 
+from __future__ import annotations
+
 import math
 from collections import deque
 from collections.abc import Callable

@@ -41,6 +41,8 @@ the fences do nothing. They enclose the accesses to shared tensors:
     training thread   before_training_access or before_direct_access   ... after_training_access
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace

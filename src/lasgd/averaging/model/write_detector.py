@@ -12,6 +12,8 @@ changes with a permutation or a sign. Unlike a hash, it changes only slightly wi
 Taking a fingerprint reads every element once, and does not synchronize a GPU.
 """
 
+from __future__ import annotations
+
 import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,6 +4,8 @@ Any other change is an external write (averaging/model/external_writes.py). The 
 training thread.
 """
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -4,6 +4,8 @@ ClippingMonitor    by how much clipping shortens the steps of SGD
 GradientCounter    how often a parameter has a gradient
 """
 
+from __future__ import annotations
+
 import math
 import statistics
 from collections import deque

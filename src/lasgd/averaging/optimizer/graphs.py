@@ -10,6 +10,8 @@ from the gradient of the other's loss. That leaves one of these traces in the au
 Many programs with one objective leave them too, so they are a reason for caution, and no proof.
 """
 
+from __future__ import annotations
+
 import functools
 import weakref
 from collections.abc import Iterator, Sequence

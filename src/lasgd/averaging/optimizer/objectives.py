@@ -1,5 +1,7 @@
 """Finds out whether a program's optimizers follow several objectives, as those of a GAN do."""
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Sequence
 

@@ -4,6 +4,8 @@ averaging/update_rule/hyperparameters.py computes the values. See
 docs/explanation/algorithms.md#why-this-rule.
 """
 
+from __future__ import annotations
+
 import math
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence

@@ -1,5 +1,7 @@
 """Detects optimizers that overwrite the parameters from a master copy, and so discard averages."""
 
+from __future__ import annotations
+
 from contextlib import ExitStack
 from typing import Any
 

@@ -5,6 +5,8 @@ backward pass. In each case, what goes in is compared with what comes out. Nothi
 GPU, so a result may arrive a step later.
 """
 
+from __future__ import annotations
+
 import functools
 import weakref
 from collections import deque

@@ -6,6 +6,8 @@ would the weights x that are evaluated. Source: A. Defazio et al., "The Road Les
 arXiv 2405.15682.
 """
 
+from __future__ import annotations
+
 import torch
 from torch import Tensor
 from torch.optim import Optimizer

@@ -1,5 +1,7 @@
 """Optimizer hooks that detect the step boundaries of a training loop."""
 
+from __future__ import annotations
+
 import functools
 import gc
 import warnings

@@ -10,6 +10,8 @@ rows is a view for any strides. A complex tensor takes two elements per number, 
 `torch.view_as_real`.
 """
 
+from __future__ import annotations
+
 import copy
 import hashlib
 import itertools
@@ -178,12 +180,12 @@ class MemoryWatch:
         """Returns whether a tensor was replaced, resized, removed or made local since `record`."""
         try:
             return self._read() != self._recorded
-        except KeyError, AttributeError:
+        except (KeyError, AttributeError):
             return True
 
     def _read(self) -> list[int]:
-        holders = map(getattr, self._owners, self._holders, strict=False)
-        tensors = list(map(getitem, holders, self._keys, strict=False))
+        holders = map(getattr, self._owners, self._holders)
+        tensors = list(map(getitem, holders, self._keys))
         addresses = map(methodcaller("data_ptr"), tensors)
         return [*addresses, *map(methodcaller("numel"), tensors), len(self._stand_ins)]
 

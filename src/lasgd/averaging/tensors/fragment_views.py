@@ -4,6 +4,8 @@
 memory while the model is on a GPU.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass

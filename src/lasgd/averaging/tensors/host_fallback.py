@@ -5,6 +5,8 @@ theirs, so a round can be neither abandoned nor begun again. A single operation 
 because it allocates its results before it writes anything.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import Any
 

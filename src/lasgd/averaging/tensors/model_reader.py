@@ -4,6 +4,8 @@ That happens when parameters are unfrozen, and when a joining rank asks for the 
 On MPS, which only the training thread may use, the other thread has to ask for the copies and wait.
 """
 
+from __future__ import annotations
+
 import contextlib
 import queue
 import threading

@@ -9,6 +9,8 @@ The residual and the latest mean of a GPU model are either on the GPU or offload
 communicator then computes on the CPU, and the training thread's copies are still asynchronous.
 """
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Callable, Iterator
 

@@ -20,6 +20,8 @@ The constants were chosen on the development tasks of benchmarks/census. Each ha
 ablation (docs/results/ablation.md), whose names are given in quotes below.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple

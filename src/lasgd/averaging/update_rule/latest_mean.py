@@ -4,6 +4,8 @@ m is the mean of a fragment that has just arrived, and m' the previous one. Oute
 and divergence detection are inactive while m' is unknown.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Iterator, Sequence
 

@@ -7,6 +7,8 @@ which its updates are multiplied while they are compressed. Each rank measures i
 and asks for a round that averages them if they are far from the `AgreedScales`.
 """
 
+from __future__ import annotations
+
 import itertools
 import math
 from collections.abc import Iterable, Mapping, Sequence

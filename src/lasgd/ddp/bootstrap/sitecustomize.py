@@ -1,5 +1,7 @@
 """Installs lasgd's hooks in the Python processes of `lasgd run` and `-m lasgd.ddp`."""
 
+from __future__ import annotations
+
 import contextlib
 import importlib
 import os

@@ -9,6 +9,8 @@ rank may be further along than another, but it is never ahead in one kind of cal
 another. That holds whenever the two positions were taken, so a comparison needs no timing.
 """
 
+from __future__ import annotations
+
 import math
 import os
 import threading

@@ -7,6 +7,8 @@ program would have. Each later operation is repeated on those values, so a stati
 with anything, as in `torch.stack([loss, norm**2])`. Collectives send them (own_shards.py).
 """
 
+from __future__ import annotations
+
 import copy
 import itertools
 import math

@@ -5,6 +5,8 @@ other collectives. A decision needs the norm as a Python value before the step, 
 only log it afterwards do not wait for it.
 """
 
+from __future__ import annotations
+
 import math
 import struct
 import threading

@@ -7,6 +7,8 @@ projection of its gradient. Projections keep norms, and that of the mean is the 
 Source: M. Charikar, K. Chen, M. Farach-Colton, "Finding frequent items in data streams" (2002).
 """
 
+from __future__ import annotations
+
 import itertools
 import statistics
 from collections import defaultdict, deque
@@ -108,7 +110,7 @@ def _join_small(vectors: Sequence[Tensor]) -> list[Tensor]:
     joined = [each for each in vectors if len(each) > SMALL_ELEMENTS]
     small = [each for each in vectors if len(each) <= SMALL_ELEMENTS]
     for _, alike in itertools.groupby(small, lambda each: each.device):
-        joined += map(torch.cat, itertools.batched(alike, JOINED_TENSORS, strict=False))
+        joined += map(torch.cat, itertools.batched(alike, JOINED_TENSORS))
     return joined
 
 

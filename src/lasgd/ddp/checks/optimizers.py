@@ -3,6 +3,8 @@
 A DDP wrapper is never given the optimizers, so they are searched among all objects of the process.
 """
 
+from __future__ import annotations
+
 import itertools
 import math
 import weakref

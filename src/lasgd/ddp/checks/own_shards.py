@@ -8,6 +8,8 @@ over ranks on several machines would therefore count each element S / k times.
     anything else        raises ConfigurationError
 """
 
+from __future__ import annotations
+
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence

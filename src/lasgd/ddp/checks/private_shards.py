@@ -3,6 +3,8 @@
 The library that owns the attribute reads it in every operation, and must get the plain tensor.
 """
 
+from __future__ import annotations
+
 import sys
 from collections.abc import Callable
 from typing import Any

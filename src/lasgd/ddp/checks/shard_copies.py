@@ -5,6 +5,8 @@ that depends on the rank, could make the copies differ, and exact steps would ne
 together.
 """
 
+from __future__ import annotations
+
 import weakref
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Sequence

@@ -5,6 +5,8 @@ plain program. The elements of a small collective are compared with them, and wi
 loop over the parameters forms them.
 """
 
+from __future__ import annotations
+
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -6,6 +6,8 @@
   something else applies its gradient, and the program needs exact DDP.
 """
 
+from __future__ import annotations
+
 import zlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

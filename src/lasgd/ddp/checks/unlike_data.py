@@ -5,6 +5,8 @@ noise. With unlike (non-IID) data, that difference keeps its direction. The corr
 averaging rounds would show the same effect, but only in dense rounds.
 """
 
+from __future__ import annotations
+
 import random
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -20,6 +20,8 @@ that are not accounted for. Otherwise, if it recurs, the steps are exact until t
 This module has no I/O.
 """
 
+from __future__ import annotations
+
 import math
 from collections import Counter
 from typing import NamedTuple

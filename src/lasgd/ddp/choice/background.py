@@ -1,5 +1,7 @@
 """Averages the wrappers of a DDP program in the background, from one switch to the next."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -4,6 +4,8 @@ decision.py has the states, and this module performs their transitions. A proces
 coordinator for all its wrappers, because they share the link.
 """
 
+from __future__ import annotations
+
 import contextlib
 import gc
 import itertools

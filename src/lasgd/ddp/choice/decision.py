@@ -6,6 +6,8 @@ measurements at the same pass, so they all choose the same. docs/explanation/dro
 reasons.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 from collections import defaultdict, deque
@@ -125,7 +127,7 @@ class IterationTimer:
         self._add_spans()
         while self._pending and self._pending[0][1][-1].is_complete:
             previous, marks, kind = self._pending.popleft()
-            wait_s = sum(map(Timestamp.seconds_until, marks[::2], marks[1::2], strict=False))
+            wait_s = sum(map(Timestamp.seconds_until, marks[::2], marks[1::2]))
             duration_s = previous.seconds_until(marks[-1])
             spent = Overheads(**{name: round(each, 5) for name, each in self._spent_s.items()})
             self._spent_s.clear()

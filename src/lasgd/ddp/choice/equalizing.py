@@ -1,5 +1,7 @@
 """Makes the weights and the optimizer state of the replicas equal, for a return to exact steps."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Mapping
 from typing import Any
 

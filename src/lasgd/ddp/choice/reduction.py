@@ -1,5 +1,7 @@
 """What the coordinator knows about one model, whichever library has wrapped it."""
 
+from __future__ import annotations
+
 from typing import Any
 
 from torch import Tensor, nn

@@ -13,6 +13,8 @@ failures. So rank 0 draws a prefix, and passes it on under keys that no earlier 
 4. Only then do the ranks continue, so a ticket for a further store cannot get this prefix.
 """
 
+from __future__ import annotations
+
 import functools
 import importlib
 import inspect

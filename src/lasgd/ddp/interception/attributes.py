@@ -1,5 +1,7 @@
 """Replaces attributes of other libraries, whose names may change with any release."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import Any
 

@@ -1,5 +1,7 @@
 """Keeps torch.distributed.checkpoint from mixing the replicas."""
 
+from __future__ import annotations
+
 import functools
 import inspect
 from typing import Any

@@ -1,5 +1,7 @@
 """Identifies a place of the program, only to tell whether a call has come from there before."""
 
+from __future__ import annotations
+
 import sys
 
 

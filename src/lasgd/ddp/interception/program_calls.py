@@ -4,6 +4,8 @@ Every function of `torch.distributed` ends in a method of the process group. Wra
 therefore works however and whenever the program has imported the functions.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

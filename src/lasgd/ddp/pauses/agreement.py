@@ -16,6 +16,8 @@ Any rank may pause alone, so the `Board` has a thread for these messages outside
     LEFT     to both         the sender has stopped averaging
 """
 
+from __future__ import annotations
+
 import math
 import threading
 import time

@@ -5,6 +5,8 @@ the program has loaded. A constraint moves the weights no further than the step 
 than it has done itself of late, as gradual pruning does. A larger write has replaced them.
 """
 
+from __future__ import annotations
+
 import itertools
 from collections import deque
 from collections.abc import Sequence

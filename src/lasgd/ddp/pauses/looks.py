@@ -5,6 +5,8 @@ or a move to another device. GANs, teachers and moving averages look in every st
 by its call stack: one from a place that keeps recurring is no pause. A validation has another one.
 """
 
+from __future__ import annotations
+
 import functools
 import math
 import operator
@@ -14,6 +16,7 @@ import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from enum import Enum, auto
+from itertools import starmap
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -107,7 +110,7 @@ class Place:
         previous, self._latest = self._latest, now
         if previous is None:
             return max(now.steps) > KNOWN_STEPS
-        gaps = map(operator.sub, now.steps, previous.steps, strict=True)
+        gaps = starmap(operator.sub, zip(now.steps, previous.steps, strict=True))
         # Before a step, programs walk over the gradients, as when they log their norms.
         return max(gaps) > MAX_AVERAGE_INTERVAL and not awaits_step
 

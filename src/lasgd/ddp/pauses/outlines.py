@@ -5,6 +5,8 @@ small values in place of zeros, and may exceed a bound. One rank that pauses the
 *outline* of each such tensor: its range and its zeros, at one bit per element.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Container
 

@@ -4,10 +4,13 @@ A pause never raises a failure of the averaging, because that would cost the che
 program saves when another rank has crashed. The next pass reports the failure.
 """
 
+from __future__ import annotations
+
 import math
 import operator
 import time
 from collections.abc import Mapping, Sequence
+from itertools import starmap
 from typing import Any, Protocol
 
 import torch
@@ -107,7 +110,8 @@ class Pauses:
         """How far the training has come."""
         steps = map(self._watch.count_steps, self._averager.optimizers)
         return Moment(
-            self.board.position, tuple(map(operator.sub, steps, self._first_steps, strict=True))
+            self.board.position,
+            tuple(starmap(operator.sub, zip(steps, self._first_steps, strict=True))),
         )
 
     @property

@@ -4,6 +4,8 @@ Running statistics become their mean. The vectors of spectral normalization have
 so they are those of one rank. They travel in float64, in which equal values keep their bits.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable
 
 import torch

@@ -1,5 +1,7 @@
 """The ranks of a DDP program: their machines, their link, and lasgd's connections between them."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Sequence
 from datetime import timedelta

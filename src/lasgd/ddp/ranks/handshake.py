@@ -1,5 +1,7 @@
 """Compares the ranks and measures their link, through the program's own process group."""
 
+from __future__ import annotations
+
 import statistics
 import time
 import zlib

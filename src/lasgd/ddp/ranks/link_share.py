@@ -1,5 +1,7 @@
 """Shares the link between the rounds and the program's own collectives."""
 
+from __future__ import annotations
+
 import threading
 import time
 

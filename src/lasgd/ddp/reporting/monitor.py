@@ -1,5 +1,7 @@
 """Collects the statistics of a DDP run, and describes them to the user."""
 
+from __future__ import annotations
+
 import math
 import statistics
 import time

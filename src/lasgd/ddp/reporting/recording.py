@@ -1,5 +1,7 @@
 """Records a DDP run in the folder LASGD_RUN, and logs it to the trackers in LASGD_TRACKERS."""
 
+from __future__ import annotations
+
 import importlib.util
 import os
 

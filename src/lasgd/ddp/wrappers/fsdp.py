@@ -1,5 +1,7 @@
 """`lasgd.fully_shard`, which shards within each machine, and averages between the machines."""
 
+from __future__ import annotations
+
 import functools
 import time
 import weakref

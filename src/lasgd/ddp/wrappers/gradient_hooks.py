@@ -1,5 +1,7 @@
 """The hooks with which a DDP wrapper reduces its gradients over all ranks, or within its node."""
 
+from __future__ import annotations
+
 import time
 import weakref
 from collections.abc import Callable

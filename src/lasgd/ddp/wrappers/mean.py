@@ -1,5 +1,7 @@
 """`lasgd.mean_model`, the exact mean of the replicas of a DDP program."""
 
+from __future__ import annotations
+
 import copy
 import itertools
 from collections.abc import Iterator

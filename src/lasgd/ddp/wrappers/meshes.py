@@ -1,5 +1,7 @@
 """Lets a program keep using its own device mesh, although its parameters have that of a machine."""
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -3,6 +3,8 @@
 Like wrapper.py, it is imported along with PyTorch, so it imports no module that needs PyTorch.
 """
 
+from __future__ import annotations
+
 import multiprocessing.util
 import os
 import time

@@ -3,6 +3,8 @@
 Such a program, for example torchtitan, annotates its parameters with the package `spmd_types`.
 """
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,5 +1,7 @@
 """Connects each new wrapper to its process's coordinator, which it closes when the program ends."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import multiprocessing.util

@@ -7,6 +7,8 @@
 See docs/explanation/sharding.md.
 """
 
+from __future__ import annotations
+
 import functools
 import time
 import weakref

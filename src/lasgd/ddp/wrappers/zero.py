@@ -3,6 +3,8 @@
 Only the modules `zero*` know DeepSpeed, and only a program that has imported it imports them.
 """
 
+from __future__ import annotations
+
 import argparse
 import functools
 import inspect

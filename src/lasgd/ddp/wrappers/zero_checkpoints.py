@@ -3,6 +3,8 @@
 DeepSpeed names its files by the rank within the machine, so the machines would share each name.
 """
 
+from __future__ import annotations
+
 import functools
 import importlib
 import inspect

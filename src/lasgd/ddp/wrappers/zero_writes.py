@@ -1,7 +1,10 @@
 """Makes a write to ZeRO-3's parameters reach the ranks that it would reach in the plain program."""
 
+from __future__ import annotations
+
 import functools
 from collections.abc import Callable
+from itertools import starmap
 from typing import Any
 
 import torch
@@ -83,7 +86,7 @@ def _exit(gathered: Any, original: Callable, *exception: Any) -> None:
     earlier = [each.clone() for each in shards]
     original(gathered, *exception)
     is_equal = torch.tensor(
-        list(map(torch.equal, shards, earlier, strict=True)), device=grid.device
+        list(starmap(torch.equal, zip(shards, earlier, strict=True))), device=grid.device
     ).int()
     dist.broadcast(is_equal, grid.ranks[machine], grid.column)
     written = []

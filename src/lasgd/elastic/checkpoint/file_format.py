@@ -5,6 +5,8 @@ A checkpoint is the file SAMPLES.safetensors. Its metadata has the version of th
 into tensors and JSON, so a checkpoint needs no pickle.
 """
 
+from __future__ import annotations
+
 import json
 import zlib
 from collections import Counter

@@ -4,6 +4,8 @@ Saving needs no communication between nodes. Hosts that do not share the run fol
 leader of their own, and a resumed run takes the newest of their checkpoints.
 """
 
+from __future__ import annotations
+
 import math
 import threading
 from collections.abc import Callable

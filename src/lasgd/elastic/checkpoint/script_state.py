@@ -1,5 +1,7 @@
 """The objects of a script that checkpoints hold, and how each kind of them is restored."""
 
+from __future__ import annotations
+
 import copy
 import warnings
 from collections.abc import Callable, Mapping, MutableMapping

@@ -1,5 +1,7 @@
 """Gives all ranks the newest checkpoint of any of them, so that hosts need no shared disk."""
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated

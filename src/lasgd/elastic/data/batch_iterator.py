@@ -1,5 +1,7 @@
 """Implements `Averaging.batches` and `Averaging.epochs`, which iterate until the budget is used."""
 
+from __future__ import annotations
+
 import contextlib
 import logging
 import math

@@ -5,6 +5,8 @@
 ElasticSampler.
 """
 
+from __future__ import annotations
+
 import functools
 import itertools
 import logging

@@ -1,5 +1,7 @@
 """Gives each rank different random numbers inside its training loop, and equal numbers outside."""
 
+from __future__ import annotations
+
 import random
 from collections.abc import Iterator
 

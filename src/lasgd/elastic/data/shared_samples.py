@@ -6,6 +6,8 @@ checkpoints. A position is first drawn, then yielded to the training loop, and m
 the next optimizer step.
 """
 
+from __future__ import annotations
+
 import math
 import threading
 import zlib

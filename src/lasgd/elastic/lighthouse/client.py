@@ -4,6 +4,8 @@ If the lighthouse is unreachable, the current members keep training. Only a memb
 wait for the lighthouse.
 """
 
+from __future__ import annotations
+
 import contextlib
 import logging
 import os
@@ -216,7 +218,7 @@ class LighthouseRendezvous(Rendezvous):
         """
         try:
             self.has_other_leader = self._request(self._client, "end").is_excluded
-        except TimeoutError, PeerError:  # two copies of the model are better than none
+        except (TimeoutError, PeerError):  # two copies of the model are better than none
             logger.warning(
                 f"rank {self.rank} is the leader without the confirmation of the lighthouse at "
                 f"{self.address}, which does not answer. If the network is partitioned, a rank on "
@@ -229,7 +231,7 @@ class LighthouseRendezvous(Rendezvous):
         self._heartbeat_client.close()
         try:
             self.was_last_to_leave = self._request(self._client, "leave").was_last
-        except TimeoutError, PeerError:
+        except (TimeoutError, PeerError):
             self.is_cut_off = True
         self._messenger.close()
         self._client.close()
@@ -364,7 +366,7 @@ class LighthouseRendezvous(Rendezvous):
         while not self._closed.wait(HEARTBEAT_INTERVAL_S):
             try:
                 self._send_heartbeat_if_due()
-            except TimeoutError, PeerError:
+            except (TimeoutError, PeerError):
                 pass  # the next heartbeat retries
             except Exception as error:  # if this thread exited, the lighthouse would evict the rank
                 description = format_error(error)

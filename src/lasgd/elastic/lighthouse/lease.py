@@ -4,6 +4,8 @@
 `MembershipLease` tells the rank whether the other ranks may have continued without it.
 """
 
+from __future__ import annotations
+
 import math
 
 from lasgd.network.messaging.congestion import RecentRange

@@ -6,6 +6,8 @@ A field that has its default value need not be sent.
 PyTorch.
 """
 
+from __future__ import annotations
+
 import logging
 import time
 from collections.abc import Callable

@@ -20,6 +20,8 @@ If all ranks that have the model are lost, ranks with a checkpoint restart the r
 no persistent state: after a restart it rebuilds its state from the heartbeats.
 """
 
+from __future__ import annotations
+
 import json
 import os
 import time

@@ -1,5 +1,7 @@
 """The lighthouse's records of the training processes, and of their signs of life."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -19,6 +19,8 @@ arXiv 1912.12844. Differences: rms(g) / lr converts Adam's steps to gradients, a
 errors in the sum of all h.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Sequence
 from typing import Any

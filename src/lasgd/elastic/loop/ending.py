@@ -1,5 +1,7 @@
 """Takes a rank from the end of its training loop to the final average."""
 
+from __future__ import annotations
+
 import time
 import warnings
 from collections.abc import Mapping, Sequence

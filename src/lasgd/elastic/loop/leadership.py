@@ -1,5 +1,7 @@
 """Decides which rank of `attach` acts for the whole run."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 
 from lasgd.elastic.progress.shared_state import SharedRunState

@@ -1,5 +1,7 @@
 """Provides the mean of all replicas for evaluation, as a state dict or as a model."""
 
+from __future__ import annotations
+
 import copy
 import time
 import warnings

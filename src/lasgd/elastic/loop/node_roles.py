@@ -3,6 +3,8 @@
 `wait_role` chooses it from the way in which the model is wrapped.
 """
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any

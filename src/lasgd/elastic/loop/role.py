@@ -3,6 +3,8 @@
 The base class is the usual case, a lone rank. node_roles.py has the others.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,5 +1,7 @@
 """The rounds of `attach`, which survive lost ranks and carry the progress through the data."""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable
 from functools import partial

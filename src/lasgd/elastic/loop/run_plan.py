@@ -1,5 +1,7 @@
 """The arguments of `attach`, and what the ranks have decided before their run begins."""
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

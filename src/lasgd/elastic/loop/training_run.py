@@ -4,6 +4,8 @@ The script's `Averaging` owns a `TrainingRun`, which owns the `Averager`. It add
 data, the members and the end of the run.
 """
 
+from __future__ import annotations
+
 import atexit
 import functools
 import logging

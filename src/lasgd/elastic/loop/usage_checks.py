@@ -4,6 +4,8 @@ Collectives in the training loop are refused. The other checks warn of learning 
 follow local steps, and of ranks that train on the same batches.
 """
 
+from __future__ import annotations
+
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any

@@ -4,6 +4,8 @@ Weighting by speed would fit the model to the data of the fastest rank. Weightin
 only some efficiency if the data is alike after all, so a suspicion suffices.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 
 import numpy as np

@@ -13,6 +13,8 @@ Afterwards, `wait_late_writes` and `wait_equal_buffers` copy what the final aver
 rank to all.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Mapping, Sequence
 
 import torch

@@ -7,6 +7,8 @@ admission, it forms a group of two with any member. The transfer has a lower pri
 rounds, and the other members keep averaging without knowing of it.
 """
 
+from __future__ import annotations
+
 import contextlib
 import logging
 import math

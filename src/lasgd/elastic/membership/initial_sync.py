@@ -1,5 +1,7 @@
 """Checks at startup that all ranks have the same settings and model, and equalizes the weights."""
 
+from __future__ import annotations
+
 import itertools
 import json
 import logging

@@ -21,6 +21,8 @@ A rank that leaves on purpose first sends its remaining progress, which `Departu
 docs/explanation/membership.md describes the behavior that users see.
 """
 
+from __future__ import annotations
+
 import logging
 import time
 from collections.abc import Callable, Sequence

@@ -1,5 +1,7 @@
 """The interface of the monitors and writers that begin and end with a run of `attach`."""
 
+from __future__ import annotations
+
 
 class RunComponent:
     """The training thread calls these hooks, which do nothing by default, in their order here.

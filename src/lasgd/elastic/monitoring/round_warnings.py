@@ -11,6 +11,8 @@ times as fast as that rank alone. The estimate only leads to advice, and never c
 (docs/explanation/algorithms.md#links-that-are-too-slow).
 """
 
+from __future__ import annotations
+
 import logging
 
 import numpy as np

@@ -9,6 +9,8 @@ cannot derive its value. In that case, count it in `RankCounters` and add it to 
 both in averaging/interface/status.py.
 """
 
+from __future__ import annotations
+
 import math
 import time
 from collections import deque

@@ -1,5 +1,7 @@
 """Detects stalled ranks, as with hung I/O, and ranks whose torchrun process was killed."""
 
+from __future__ import annotations
+
 import logging
 import os
 import sys

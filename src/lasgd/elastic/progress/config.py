@@ -1,5 +1,7 @@
 """The advanced options of `lasgd.attach`."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

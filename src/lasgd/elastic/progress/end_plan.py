@@ -1,5 +1,7 @@
 """The budget of a run, and the decisions on when it ends and how its replicas become equal."""
 
+from __future__ import annotations
+
 import math
 from dataclasses import dataclass
 

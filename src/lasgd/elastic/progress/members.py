@@ -11,6 +11,8 @@ disconnected. A joining rank, which is new or was away for too long, replaces it
 elastic/membership/manager.py carries out the change.
 """
 
+from __future__ import annotations
+
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass

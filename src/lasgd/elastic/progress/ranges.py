@@ -1,5 +1,7 @@
 """Operations on sequences of half-open integer ranges (begin, end), such as sample positions."""
 
+from __future__ import annotations
+
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 

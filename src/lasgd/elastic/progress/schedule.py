@@ -14,6 +14,8 @@ as trained. It is repeated if its rank is lost before reporting it, or uses up i
 during the round that reassigns it.
 """
 
+from __future__ import annotations
+
 import heapq
 import math
 import statistics

@@ -12,6 +12,8 @@ Between rounds, all members make the same calls, such as `set_members`. A joinin
 member's `state_dict` instead of the tables that it has missed.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, TypedDict
 

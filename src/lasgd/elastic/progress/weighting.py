@@ -26,6 +26,8 @@ any report. For a rank without new weights, only the step count decides, so a ra
 diluting the other ranks' progress.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

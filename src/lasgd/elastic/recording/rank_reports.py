@@ -3,6 +3,8 @@
 Real and simulated runs both build their records here.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Sequence
 from typing import Any

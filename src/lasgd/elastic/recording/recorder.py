@@ -3,6 +3,8 @@
 See docs/explanation/elastic-state.md#the-run-folder for the design.
 """
 
+from __future__ import annotations
+
 import contextlib
 import logging
 import os
@@ -164,7 +166,7 @@ class Recorder(ProgressRecorder, RunComponent):
             reports = self._group.wait_retrying(self._wait_reports, REPORT_TIMEOUT_S)
             timeout_s = runtime.config.start_timeout_s
             payloads = self._group.wait_exchange("timeline", own_timeline, timeout_s)
-            timelines = list(map(Timeline.from_bytes, payloads, self._senders(), strict=False))
+            timelines = list(map(Timeline.from_bytes, payloads, self._senders()))
         except LasgdError as error:
             self.warn(f"could not gather the results of all ranks: {error}")
             timelines = [Timeline.from_bytes(own_timeline)]
@@ -218,7 +220,7 @@ class Recorder(ProgressRecorder, RunComponent):
         report.digest = layout.content_digest()
         payload = report.model_dump_json().encode()
         payloads = self._group.wait_exchange("report", payload, REPORT_TIMEOUT_S)
-        return list(map(RankReport.from_bytes, payloads, self._senders(), strict=False))
+        return list(map(RankReport.from_bytes, payloads, self._senders()))
 
     def _serialize_timeline(self) -> bytes:
         # The clocks of different hosts are unrelated, so the trace aligns the ranks' starts.

@@ -1,5 +1,7 @@
 """The plan of a comparison (entries, conditions, seeds, learning rates) and its runs' results."""
 
+from __future__ import annotations
+
 import re
 import statistics
 import sys

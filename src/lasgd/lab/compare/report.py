@@ -1,10 +1,12 @@
 """Writes the report of a comparison: a table for each condition, and a plot of the accuracies."""
 
+from __future__ import annotations
+
 import math
 import statistics
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
-from itertools import cycle
+from itertools import cycle, starmap
 from pathlib import Path
 
 from lasgd.lab.compare.plan import ComparisonPlan, RunResult, first_crossing, to_cli_options
@@ -60,7 +62,7 @@ def _section(plan: ComparisonPlan, condition: str, results: Sequence[RunResult])
     target = _target(plan, by_label[plan.reference])
     rows = [_COLUMNS, ["---"] * len(_COLUMNS), *_rows(plan, by_label, target)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    table = [f"| {' | '.join(map(str.ljust, row, widths, strict=True))} |" for row in rows]
+    table = [f"| {' | '.join(starmap(str.ljust, zip(row, widths, strict=True)))} |" for row in rows]
     heading = f"## Condition {condition}"
     if target < math.inf:
         heading += f", target top-1 {100 * target:.1f} %"

@@ -1,5 +1,7 @@
 """Executes the runs of a comparison as child processes, one at a time."""
 
+from __future__ import annotations
+
 import os
 import shutil
 import signal

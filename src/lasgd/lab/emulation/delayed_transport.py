@@ -1,5 +1,7 @@
 """Emulates slow links without root, by padding collectives and messages with sleep."""
 
+from __future__ import annotations
+
 import threading
 import time
 from collections.abc import Callable

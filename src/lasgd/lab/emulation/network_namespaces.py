@@ -17,6 +17,8 @@ Namespaces are named `lasgd-<pid>-<start time>-<number>-<role>`, after the proce
 them. If that process was killed, they are removed when the next network is created.
 """
 
+from __future__ import annotations
+
 import contextlib
 import itertools
 import json

@@ -4,6 +4,8 @@
 called `attach`. `with_delays` slows down the rank's transport.
 """
 
+from __future__ import annotations
+
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -5,6 +5,8 @@
 The command gets the words that run a program on each host, and the address of the first.
 """
 
+from __future__ import annotations
+
 import os
 import signal
 import subprocess

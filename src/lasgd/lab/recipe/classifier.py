@@ -1,5 +1,7 @@
 """Saves the class names and preprocessing of a trained model, and loads it from a run folder."""
 
+from __future__ import annotations
+
 import os
 from pathlib import Path
 from typing import Annotated, Any, Literal

@@ -1,5 +1,7 @@
 """Prints the live progress and the final summary of a run, which it reads from the run folder."""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager

@@ -1,5 +1,7 @@
 """Measures the accuracy of a run's final model, and of the snapshots saved during training."""
 
+from __future__ import annotations
+
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,5 +1,7 @@
 """Starts the local ranks of `lasgd train`, supervises them, and reports how the run ended."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import sys

@@ -4,6 +4,8 @@ No code from a model repository or a folder is executed. The libraries are optio
 when they are used.
 """
 
+from __future__ import annotations
+
 import functools
 import importlib
 import json

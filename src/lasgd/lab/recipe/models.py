@@ -4,6 +4,8 @@ Built-in models map images (B, C, H, W) of 8x8 to 224x224 pixels to logits (B, n
 have no pretrained weights.
 """
 
+from __future__ import annotations
+
 import os
 import pkgutil
 import sys

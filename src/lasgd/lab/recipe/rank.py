@@ -6,6 +6,8 @@ The settings are read from OUT/settings.json. `lasgd.attach` connects the ranks,
 among them, saves and resumes checkpoints, and writes the final model and run.json.
 """
 
+from __future__ import annotations
+
 import os
 import signal
 import sys

@@ -1,5 +1,7 @@
 """The settings of a training run, shared by the command line and all ranks, and their presets."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,5 +1,7 @@
 """Writes the settings.json of a run, and reads that of any earlier version."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

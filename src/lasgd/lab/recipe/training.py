@@ -3,6 +3,8 @@
 Real and simulated ranks share the training step and the learning rate schedule.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping
 from typing import Any

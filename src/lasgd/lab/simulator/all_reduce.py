@@ -1,5 +1,7 @@
 """Computes the results of all-reduces between simulated ranks."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import replace
 

@@ -9,6 +9,8 @@ proportion to the windows. A message's weight grows in the same way. Source: RFC
 Paxson, Blanton (2009), TCP Congestion Control, section 3.1.
 """
 
+from __future__ import annotations
+
 import heapq
 import math
 from collections.abc import Hashable, Mapping, Sequence

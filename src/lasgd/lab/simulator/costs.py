@@ -1,5 +1,7 @@
 """The CPU time of communication, and how DDP overlaps its all-reduces with the backward pass."""
 
+from __future__ import annotations
+
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -20,6 +20,8 @@ processes each round once. With point-to-point algorithms, steps that would star
 the run are skipped and take no time.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,5 +1,7 @@
 """Simulates the point-to-point messages of gossip and parameter-server algorithms."""
 
+from __future__ import annotations
+
 import math
 import random
 from collections import deque

@@ -1,5 +1,7 @@
 """The state that the simulator keeps for each rank and for each of its algorithm coroutines."""
 
+from __future__ import annotations
+
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

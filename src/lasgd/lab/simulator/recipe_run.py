@@ -4,6 +4,8 @@
 curve measures the mean of their replicas.
 """
 
+from __future__ import annotations
+
 import copy
 import math
 import time

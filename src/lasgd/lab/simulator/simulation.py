@@ -15,6 +15,8 @@
 as `lasgd.attach` does on a real rank.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial

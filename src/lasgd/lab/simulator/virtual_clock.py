@@ -1,5 +1,7 @@
 """The simulator's event queue, which advances virtual time from one scheduled call to the next."""
 
+from __future__ import annotations
+
 import heapq
 import itertools
 import math

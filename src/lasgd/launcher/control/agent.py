@@ -1,5 +1,7 @@
 """The agent, which runs the ranks of one machine and keeps the first machine informed."""
 
+from __future__ import annotations
+
 import os
 import tempfile
 from abc import ABC, abstractmethod

@@ -3,6 +3,8 @@
 Each agent always has a request open. The request is its heartbeat, and the reply is the status.
 """
 
+from __future__ import annotations
+
 import hashlib
 import os
 import threading

@@ -1,5 +1,7 @@
 """The first machine's service, which collects the reports of all agents and answers them."""
 
+from __future__ import annotations
+
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection

@@ -4,6 +4,8 @@ An attempt succeeds when all machines have succeeded, and ends with the first fa
 just after a checkpoint if a further machine is waiting.
 """
 
+from __future__ import annotations
+
 import math
 import os
 import signal

@@ -1,5 +1,7 @@
 """Compares the commands of two machines by digests, so that access tokens are never sent."""
 
+from __future__ import annotations
+
 import hashlib
 import os
 import re

@@ -3,6 +3,8 @@
 Every machine keeps the history, so that it outlasts the loss of the first machine.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from typing import Annotated, Literal, NamedTuple
 

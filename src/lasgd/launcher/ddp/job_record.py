@@ -3,6 +3,8 @@
 Rank 0 writes the statistics of each start. This module does what only its launcher can.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 from pathlib import Path

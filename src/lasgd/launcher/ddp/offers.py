@@ -3,6 +3,8 @@
 An agent reports an `Offer` until it gets an `Assignment`, and has a new connection in each attempt.
 """
 
+from __future__ import annotations
+
 from typing import Annotated, NamedTuple
 
 from msgspec import Meta

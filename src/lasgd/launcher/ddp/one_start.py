@@ -1,5 +1,7 @@
 """One machine's part in one attempt: the folder before it, the ranks, and the folder after it."""
 
+from __future__ import annotations
+
 import signal
 import time
 from contextlib import ExitStack

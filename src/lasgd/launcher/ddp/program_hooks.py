@@ -6,6 +6,8 @@ the program is distributed, and record an uncaught exception for the launcher. I
 restart, they show it the steps and the calls of `torch.save`.
 """
 
+from __future__ import annotations
+
 import functools
 import inspect
 import os

@@ -1,5 +1,7 @@
 """The entry point on each of the --hosts. The first line of its input is a `Request`."""
 
+from __future__ import annotations
+
 import json
 import os
 import re

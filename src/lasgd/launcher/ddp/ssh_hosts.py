@@ -4,6 +4,8 @@ The registry runs in this process, on loopback. Each SSH connection carries a tu
 further port needs to be open. Ranks still connect to each other directly where they can.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import random

@@ -1,5 +1,7 @@
 """Runs inside a rank: shows its progress to the launcher, and stops it at an agreed step."""
 
+from __future__ import annotations
+
 import multiprocessing
 import os
 import sys

@@ -4,6 +4,8 @@ A program that saves on a signal then writes one checkpoint, and the files of a 
 not are complete. step_boundaries.py has the rank's side.
 """
 
+from __future__ import annotations
+
 import signal
 import time
 from collections.abc import Collection, Sequence

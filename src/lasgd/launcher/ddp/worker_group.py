@@ -1,5 +1,7 @@
 """The ranks of one machine in one attempt, with the environment that torchrun would give them."""
 
+from __future__ import annotations
+
 import contextlib
 import math
 import re

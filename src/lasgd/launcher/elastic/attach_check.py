@@ -4,6 +4,8 @@ Its ranks would train separate models, and the launcher would notice that only a
 check is installed in each Python process of a rank, since a shell script may start the training.
 """
 
+from __future__ import annotations
+
 import functools
 from typing import Any, NoReturn
 

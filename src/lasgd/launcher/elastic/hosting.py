@@ -1,5 +1,7 @@
 """Hosts the lighthouse of a multi-host run, and prints the invitation to it."""
 
+from __future__ import annotations
+
 import contextlib
 import hashlib
 import math

@@ -1,5 +1,7 @@
 """Starts the ranks of this machine, and replaces those that are lost."""
 
+from __future__ import annotations
+
 import signal
 import time
 from collections.abc import Callable

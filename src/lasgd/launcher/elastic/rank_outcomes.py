@@ -3,6 +3,8 @@
 The functions are pure. docs/explanation/launcher.md#elastic-runs explains the rules.
 """
 
+from __future__ import annotations
+
 import signal
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -4,6 +4,8 @@ The membership service knows only the ranks that have connected. An agent also k
 failed before connecting, and how the scripts ended after training.
 """
 
+from __future__ import annotations
+
 import itertools
 import math
 import os

@@ -5,6 +5,8 @@ It also names the system of the first machine, so that a failed connection gets 
 An invitation is as confidential as the secret, so no error message quotes one.
 """
 
+from __future__ import annotations
+
 import base64
 import binascii
 import contextlib

@@ -1,5 +1,7 @@
 """Opens the one port of a run on its first machine, and prints the invitation to it."""
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import os
@@ -173,7 +175,7 @@ def _read_stored(path: Path) -> Invitation:
     try:
         files.read_private(path, 1)
         return Invitation.read(str(path))
-    except OSError, ValueError, ConfigurationError:
+    except (OSError, ValueError, ConfigurationError):
         raise ConfigurationError(
             f"{path} belongs to another user, can be read by others, or holds no invitation of "
             "this version. Delete it, or choose another --invitation-file"

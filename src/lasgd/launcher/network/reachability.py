@@ -4,6 +4,8 @@ The evidence is the way in which a plain TCP connection has failed, this machine
 and the system of the first machine, which its invitation names.
 """
 
+from __future__ import annotations
+
 import errno
 import ipaddress
 import socket

@@ -4,6 +4,8 @@ Each child has its own process group, so the terminal's Ctrl-C reaches only the 
 forwards it.
 """
 
+from __future__ import annotations
+
 import signal
 import subprocess
 import time

@@ -7,6 +7,8 @@ pass signals on. This entry point forwards them to the training process, and kil
 the command when the launcher is gone.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import signal
@@ -56,7 +58,7 @@ def _forward(signum: int, frame: object) -> None:
         state_file = Path(os.environ[STATE_FILE])
         training_pid = int(pid_file(state_file).read_bytes())
         signals.send_signal(training_pid, signum)
-    except OSError, ValueError:  # no process trains, so there is nothing to save
+    except (OSError, ValueError):  # no process trains, so there is nothing to save
         signals.die_of(signum)
 
 

@@ -1,5 +1,7 @@
 """Finds the GPUs on which the launcher starts its ranks."""
 
+from __future__ import annotations
+
 import os
 import runpy
 from importlib.util import find_spec
@@ -33,6 +35,6 @@ def _is_built_without_gpus() -> bool:
     try:
         # This reads `torch.version` without importing its package.
         version = runpy.run_path(str(Path(spec.origin).with_name("version.py")))
-    except OSError, ImportError:
+    except (OSError, ImportError):
         return False
     return not any(version.get(name) for name in ("cuda", "hip", "xpu"))

@@ -1,5 +1,7 @@
 """Turns the words after `lasgd run` into the command line of a rank."""
 
+from __future__ import annotations
+
 import os
 import shutil
 import sys

@@ -5,6 +5,8 @@ place in the program, so positions order the events of different machines withou
 a program saves after the step at position p is written before that rank reaches p + 1.
 """
 
+from __future__ import annotations
+
 import mmap
 from collections.abc import Sequence
 from pathlib import Path

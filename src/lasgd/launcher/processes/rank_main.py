@@ -8,6 +8,8 @@ that Python would give it. An exception is written to TORCHELASTIC_ERROR_FILE in
 format, which torchrun can also report.
 """
 
+from __future__ import annotations
+
 import contextlib
 import faulthandler
 import json
@@ -73,7 +75,7 @@ def read_error(path: Path) -> RankErrorReport | None:
             report["message"]["extraInfo"]["py_callstack"],
             time_s=details["time_s"],
         )
-    except OSError, ValueError, KeyError, TypeError:
+    except (OSError, ValueError, KeyError, TypeError):
         return None
 
 

@@ -6,6 +6,8 @@ the second kills all ranks. docs/explanation/launcher.md#the-process-supervisor 
 torch.distributed.elastic.multiprocessing is not used.
 """
 
+from __future__ import annotations
+
 import math
 import os
 import signal

@@ -4,6 +4,8 @@ The receiver asks for pieces, and the sender replies with those that it has. Eac
 has one request in flight, so the memory does not depend on the size of a file.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 import threading

@@ -1,5 +1,7 @@
 """What a machine remembers about its synchronized folder, also from one command to the next."""
 
+from __future__ import annotations
+
 import contextlib
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -154,7 +156,7 @@ class Inventory:
         for path, status in new.items():
             try:
                 entry = self._read(path, status, on_block)
-            except FileNotFoundError, NotADirectoryError, IsADirectoryError:
+            except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
                 raise FileChangedError(path) from None
             if path not in growing and not status.matches(read_stat(self.root / path)):
                 raise FileChangedError(path)

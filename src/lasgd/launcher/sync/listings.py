@@ -1,5 +1,7 @@
 """Describes the contents of a folder, and merges the changes that several machines have made."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 import posixpath
@@ -97,7 +99,7 @@ def read_stat(path: str | Path) -> Stat | None:
     """Returns None if the path does not exist, or is something like a socket."""
     try:
         found = os.lstat(path)
-    except FileNotFoundError, NotADirectoryError:
+    except (FileNotFoundError, NotADirectoryError):
         return None
     kinds: dict[int, Kind] = {stat.S_IFREG: "file", stat.S_IFDIR: "folder", stat.S_IFLNK: "link"}
     kind = kinds.get(stat.S_IFMT(found.st_mode))

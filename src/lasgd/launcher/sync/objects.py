@@ -3,6 +3,8 @@
 An object is a copy and not a hard link, because a program may overwrite its files in place.
 """
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import hashlib

@@ -7,6 +7,8 @@
 After a crash in between, the next command begins with the same steps.
 """
 
+from __future__ import annotations
+
 import contextlib
 import hashlib
 import itertools

@@ -7,6 +7,8 @@ Every machine decides alike, from what all have sent:
 3. The newest candidate whose every file some machine has is merged with the users' changes.
 """
 
+from __future__ import annotations
+
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence

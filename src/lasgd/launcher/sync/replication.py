@@ -1,5 +1,7 @@
 """The background thread that takes snapshots and copies versions while the ranks are running."""
 
+from __future__ import annotations
+
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -224,7 +226,7 @@ class Replication:
                 # The files of the other machines are often small, and complete a newer version.
                 if self._chooser and self._chooser.newest:
                     self._is_reached(self._chooser.newest, names[1:])
-        except OSError, LasgdError:
+        except (OSError, LasgdError):
             self._refused = target
             self._report = replace(self._report, is_full=True)
             raise

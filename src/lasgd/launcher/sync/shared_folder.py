@@ -1,5 +1,7 @@
 """Gives the folder of --sync the effect of a shared one, for all starts of one command."""
 
+from __future__ import annotations
+
 import contextlib
 import os
 import time

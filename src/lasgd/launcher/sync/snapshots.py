@@ -4,6 +4,8 @@ The files are at rest at a position if every local rank has reached it since the
 no background work in progress. Logs are exempt, or they would never be at rest.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import time

@@ -4,6 +4,8 @@ A version needs a position at which the files of every machine were at rest. It 
 listing with which the start has begun, and of each machine's snapshot at that position.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 

@@ -6,6 +6,8 @@ one rank of each machine uses the network. Every function blocks, and may raise 
 Each collective sends and receives its tensors through an `Operation`.
 """
 
+from __future__ import annotations
+
 import functools
 import threading
 import time

@@ -4,6 +4,8 @@ Programs import these functions by name, so they are replaced as soon as PyTorch
 replacement calls the original unless the process group has lasgd's backend.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import inspect

@@ -4,6 +4,8 @@ A group that spans machines uses lasgd's encrypted connections. A group within o
 PyTorch's own backends.
 """
 
+from __future__ import annotations
+
 import multiprocessing.util
 import os
 from collections.abc import Callable, Sequence

@@ -5,6 +5,8 @@
 
 # ruff: noqa: D102  PyTorch documents these methods
 # pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
+from __future__ import annotations
+
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from datetime import timedelta

@@ -1,5 +1,7 @@
 """What `lasgd run` tells a rank of a DDP program, in addition to torchrun's variables."""
 
+from __future__ import annotations
+
 import os
 
 import msgspec

@@ -1,6 +1,8 @@
 """The handle of a collective, and the queue that runs collectives in order."""
 
 # pyright: reportIncompatibleMethodOverride=false
+from __future__ import annotations
+
 import inspect
 import os
 import sys

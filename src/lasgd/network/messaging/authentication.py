@@ -7,6 +7,8 @@ oldest handshakes of the busiest address are closed, so that a machine with the 
 join.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import itertools

@@ -11,6 +11,8 @@ the target grows with the round trip and the minimum is forgotten within seconds
 traffic cannot starve the sender.
 """
 
+from __future__ import annotations
+
 import math
 
 MIN_WINDOW_BYTES = 2**12

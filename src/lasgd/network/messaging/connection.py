@@ -5,6 +5,8 @@ connections to the lighthouse take the proxy. A peer that cannot be reached with
 its packets through the relay.
 """
 
+from __future__ import annotations
+
 import contextlib
 import os
 import time

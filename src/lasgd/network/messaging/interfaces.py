@@ -5,6 +5,8 @@ module uses the routing table instead. Each rank listens on the source address o
 run's store.
 """
 
+from __future__ import annotations
+
 import hashlib
 import ipaddress
 import itertools

@@ -1,5 +1,7 @@
 """The server side of the key-value store, in which processes leave values for each other."""
 
+from __future__ import annotations
+
 import re
 from collections import deque
 from collections.abc import Callable, Collection

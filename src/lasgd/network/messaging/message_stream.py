@@ -9,6 +9,8 @@ slow receiver is never sent anything twice. An acknowledgement waits for the nex
 direction, unless the sender asks for a reply.
 """
 
+from __future__ import annotations
+
 import math
 import re
 import struct

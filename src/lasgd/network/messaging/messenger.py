@@ -6,6 +6,8 @@ provides the connections and their encryption (CURVE). See
 docs/explanation/network.md#the-encrypted-transport.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import logging

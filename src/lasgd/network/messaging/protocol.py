@@ -5,6 +5,8 @@ the ranges that most fields need. Conditions that relate several fields are chec
 See docs/explanation/network.md#input-from-peers.
 """
 
+from __future__ import annotations
+
 import json
 import re
 import zlib

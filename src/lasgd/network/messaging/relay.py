@@ -5,6 +5,8 @@ relay stores nothing: the senders limit the bytes in flight, and resend lost pac
 observes which processes are alive, and tells them at which addresses they may dial each other.
 """
 
+from __future__ import annotations
+
 import ipaddress
 import math
 import struct

@@ -4,6 +4,8 @@ The store and point-to-point messages use ZeroMQ's CURVE mechanism: both ends of
 that they hold a key derived from the secret, and every message is encrypted and authenticated.
 """
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import hashlib

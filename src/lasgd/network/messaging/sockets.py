@@ -1,5 +1,7 @@
 """Parses and formats addresses, and opens listening TCP sockets."""
 
+from __future__ import annotations
+
 import socket
 
 MAX_PORT = 65535

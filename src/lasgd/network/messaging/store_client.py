@@ -4,6 +4,8 @@
 operations of the key-value store.
 """
 
+from __future__ import annotations
+
 import contextlib
 import math
 import os

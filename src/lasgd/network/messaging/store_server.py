@@ -6,6 +6,8 @@ client that loses its connection resends the request with the same ID, which the
 avoid executing the request twice.
 """
 
+from __future__ import annotations
+
 import functools
 import logging
 import socket

@@ -12,6 +12,8 @@ travel again if the transfer is repeated. A rank converts the tensor if its prec
 the source's.
 """
 
+from __future__ import annotations
+
 import hashlib
 import logging
 import math

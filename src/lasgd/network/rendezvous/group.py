@@ -4,6 +4,8 @@
 transport between them. `StaticRendezvous` is the implementation for a fixed set of ranks.
 """
 
+from __future__ import annotations
+
 import logging
 import time
 from abc import ABC, abstractmethod

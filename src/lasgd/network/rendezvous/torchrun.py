@@ -7,6 +7,8 @@ TCPStore is not authenticated, so the secret comes from LASGD_SECRET or, on a si
 file that only the user can read.
 """
 
+from __future__ import annotations
+
 import contextlib
 import errno
 import ipaddress

@@ -7,6 +7,8 @@ unresponsive ranks after `timeout_s`, which a transport may count from the lates
 times come from `time.perf_counter()`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, runtime_checkable

@@ -4,6 +4,8 @@ Each transport has its own Gloo process group. Gloo matches collectives by their
 background thread must never share a process group with the user's code.
 """
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable
 from typing import Any

@@ -4,6 +4,8 @@
 `TorchStore`.
 """
 
+from __future__ import annotations
+
 import atexit
 import hmac
 import logging

@@ -4,6 +4,8 @@ A message consists of a fixed header and the raw tensor bytes, so nothing is unp
 does not detect failed ranks.
 """
 
+from __future__ import annotations
+
 import math
 import struct
 import threading

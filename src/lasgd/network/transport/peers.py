@@ -5,6 +5,8 @@ the ranks choose Gloo. A rank that fails or leaves sends a notice to all others,
 not wait for a timeout. Timeouts count the time in which no data has moved.
 """
 
+from __future__ import annotations
+
 import itertools
 import threading
 import time

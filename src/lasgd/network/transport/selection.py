@@ -1,5 +1,7 @@
 """Chooses between Gloo, which is for one host or cluster, and the encrypted ZeroMQ transport."""
 
+from __future__ import annotations
+
 import contextlib
 import functools
 import logging
@@ -111,7 +113,7 @@ def _reaches_all(peers: Peers) -> bool:
         for peer in peers.others:
             address = parse_address(peers.contacts[peer].address)
             socket.create_connection(address, DIAL_TIMEOUT_S).close()
-    except OSError, ValueError:
+    except (OSError, ValueError):
         return False
     return True
 

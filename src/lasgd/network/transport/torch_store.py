@@ -3,6 +3,8 @@
 Import this module only where it is used, because some builds of PyTorch have no `dist.Store`.
 """
 
+from __future__ import annotations
+
 import time
 from collections.abc import Sequence
 from datetime import timedelta

@@ -8,6 +8,8 @@ in the same order, so they agree on the numbers, and a message that arrives earl
 messenger's inbox until its collective begins.
 """
 
+from __future__ import annotations
+
 import functools
 import time
 from collections.abc import Sequence

@@ -1,5 +1,7 @@
 """File locks that keep two runs out of one run folder, and show which ranks share a folder."""
 
+from __future__ import annotations
+
 import contextlib
 import time
 import zlib

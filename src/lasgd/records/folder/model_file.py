@@ -1,5 +1,7 @@
 """Saves state dicts in the safetensors format."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -5,6 +5,8 @@ progress.jsonl is a history of at most a few thousand lines, without the ranks.
 `read_status` tells from a run folder whether its run is in progress, has ended, or has crashed.
 """
 
+from __future__ import annotations
+
 import hashlib
 import json
 import math

@@ -1,5 +1,7 @@
 """Lets a DDP program record its run in a folder that an earlier run has used."""
 
+from __future__ import annotations
+
 import itertools
 import os
 from pathlib import Path

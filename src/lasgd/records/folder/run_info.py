@@ -21,6 +21,8 @@ snapshots/         model snapshots to evaluate, which are deleted when the run h
 versions.py lists the versions of these files.
 """
 
+from __future__ import annotations
+
 import contextlib
 import importlib.metadata
 import json

@@ -4,6 +4,8 @@ At the end of a run the leader gathers the `Timeline` of every rank and writes t
 which has one process per rank and one row per thread.
 """
 
+from __future__ import annotations
+
 import gzip
 import zlib
 from collections.abc import Iterable

@@ -10,6 +10,8 @@ Every release reads the folders of all earlier releases. A change to a file ther
 Checkpoints travel between hosts without their folder, and have a version of their own.
 """
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

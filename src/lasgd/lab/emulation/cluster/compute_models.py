@@ -1,5 +1,7 @@
 """The durations of each rank's local steps, which are the same in emulated and simulated runs."""
 
+from __future__ import annotations
+
 import itertools
 import random
 import struct

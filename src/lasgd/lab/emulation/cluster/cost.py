@@ -1,5 +1,7 @@
 """The closed-form duration of a ring all-reduce on equal links."""
 
+from __future__ import annotations
+
 
 def ring_all_reduce_s(
     n_bytes: float, world_size: int, latency_s: float, bandwidth_bytes_per_s: float

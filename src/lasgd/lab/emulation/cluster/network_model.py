@@ -5,6 +5,8 @@ latency_s + n_bytes/bandwidth, with the bandwidth of the slower of its two links
 Source: R. W. Hockney (1994), The communication challenge for MPP, Parallel Computing 20(3).
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Sequence
 

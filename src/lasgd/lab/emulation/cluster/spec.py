@@ -5,6 +5,8 @@ A condition, the value of --condition, is a list of terms joined by `+`. A term 
 or 4x. docs/reference/commands.md defines the terms.
 """
 
+from __future__ import annotations
+
 import math
 import re
 from collections.abc import Collection, Mapping, Sequence

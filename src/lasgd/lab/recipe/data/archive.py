@@ -1,5 +1,7 @@
 """Unpacks a tar archive into a cache folder exactly once, even if several ranks request it."""
 
+from __future__ import annotations
+
 import hashlib
 import lzma
 import shutil

@@ -11,6 +11,8 @@ All transforms work on uint8, and use torch's global generator, which `seeded_rn
 batch.
 """
 
+from __future__ import annotations
+
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -3,6 +3,8 @@
 A training batch depends only on the seed, the epoch and its sample indices.
 """
 
+from __future__ import annotations
+
 import functools
 import os
 from collections.abc import Sequence

@@ -1,5 +1,7 @@
 """Opens an image classification dataset, and chooses its preprocessing and augmentation."""
 
+from __future__ import annotations
+
 import functools
 import hashlib
 import importlib.util

@@ -1,5 +1,7 @@
 """Lists the image files of a dataset and decodes them."""
 
+from __future__ import annotations
+
 import functools
 import os
 import warnings

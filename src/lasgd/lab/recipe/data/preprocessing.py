@@ -1,5 +1,7 @@
 """The preprocessing that turns an image into a model's input, for validation and prediction."""
 
+from __future__ import annotations
+
 import functools
 import warnings
 from contextlib import suppress

@@ -1,5 +1,7 @@
 """Tells the folders of a dataset's splits from those of its classes."""
 
+from __future__ import annotations
+
 import itertools
 import re
 from collections.abc import Sequence
