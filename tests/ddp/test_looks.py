@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from lasgd.ddp.pauses.looks import Looks, Moment, Place
+from lasgd.system.threads import TrainingThread
 
 
 def pauses(steps):
@@ -96,7 +97,7 @@ class Model(nn.Module):
 @pytest.fixture
 def watched():
     model, counter = Model(), Counter()
-    looks = Looks([model], counter)
+    looks = Looks([model], counter, TrainingThread())
     yield model, counter
     looks.close()
 
@@ -139,7 +140,7 @@ def test_removing_a_reparametrization_is_a_look_and_training_with_it_is_not(add,
     model, counter = Model(), Counter()
     counter.now = Moment(0, (0,))
     add(model.blocks[0])
-    with contextlib.closing(Looks([model], counter)):
+    with contextlib.closing(Looks([model], counter, TrainingThread())):
         model(torch.ones(2))
         assert counter.count == 0
         remove(model.blocks[0])
@@ -160,7 +161,7 @@ def test_training_other_models_and_other_threads_do_not_look(watched):
 def test_calling_a_layer_at_any_depth_is_a_look():
     layer, counter = nn.Linear(2, 2), Counter()
     model = nn.Sequential(nn.Sequential(nn.Sequential(layer, nn.ReLU())))
-    with contextlib.closing(Looks([model], counter)), torch.no_grad():
+    with contextlib.closing(Looks([model], counter, TrainingThread())), torch.no_grad():
         layer(torch.ones(2))
     assert counter.count == 1
 

@@ -50,6 +50,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count, Seconds
 from lasgd.system import pinned_memory
 from lasgd.system.devices import is_capturing
+from lasgd.system.threads import TrainingThread
 from lasgd.system.user_input import read_variable
 
 FIRST_PASSES = 3
@@ -90,6 +91,7 @@ class Coordinator:
 
     def __init__(self, cluster: Cluster, timeout_s: float | None):
         self.cluster = cluster
+        self.thread = TrainingThread()
         self.monitor = Monitor(cluster.nodes, cluster.is_first_on_machine)
         self.timer: IterationTimer | None = None
         self.gradients: GradientComparison | None = None
@@ -240,6 +242,7 @@ class Coordinator:
 
     def begin_forward(self, reduction: Reduction) -> None:
         """Starts the clocks and the recording, at the first forward pass with gradients."""
+        self.thread.claim()
         self._exchange.end_probe()
         if self.timer is not None:
             if self._is_timer_outdated:

@@ -10,8 +10,6 @@ from __future__ import annotations
 import functools
 import math
 import operator
-import os
-import threading
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -27,6 +25,7 @@ from torch.nn.utils.weight_norm import WeightNorm
 
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.interception.places import hash_stack
+from lasgd.system.threads import TrainingThread
 
 WINDOW_STEPS = 32
 """A place is frequent if it has twice looked in consecutive steps within this many. That also holds
@@ -118,12 +117,12 @@ class Place:
 class Looks:
     """Watches the models of one averaging until `close`. A process has at most one."""
 
-    def __init__(self, models: Iterable[nn.Module], pauser: Pauser):
+    def __init__(self, models: Iterable[nn.Module], pauser: Pauser, thread: TrainingThread):
         global _current
         self.is_inside = False
         """True within a look or a forward pass, whose weights must stay as they are."""
         self._pauser = pauser
-        self._owner = os.getpid(), threading.get_ident()
+        self._thread = thread
         # One line may train with gradients, and validate without them.
         self._places = defaultdict[tuple[int, Look], Place](Place)
         self._latest_forward = Place(), 0  # with gradients, and the passes before it
@@ -166,7 +165,11 @@ class Looks:
             inner = vars(module).get("_modules", {}).get("module")
             if inner is None or inner not in self._modules:
                 return False
-        return self._owner == (os.getpid(), threading.get_ident())
+        return self._is_on_training_thread()
+
+    @torch._disable_dynamo
+    def _is_on_training_thread(self) -> bool:
+        return self._thread.is_calling
 
     @torch._disable_dynamo
     def wait_look(self, look: Look) -> None:

@@ -103,7 +103,7 @@ class Pauses:
         averager.communicator.use(rounds)
         self._first_steps = list(map(watch.count_steps, averager.optimizers))
         self._taken_at = self._refreshed_at = self.now
-        self._looks = Looks(models, self)
+        self._looks = Looks(models, self, self._coordinator.thread)
 
     @property
     def now(self) -> Moment:

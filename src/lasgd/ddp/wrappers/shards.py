@@ -236,6 +236,7 @@ class ShardReduction(Reduction):
 
     def begin_forward(self) -> None:
         """Notes a forward pass with gradients."""
+        self.coordinator.thread.claim()
         self.expects_pass = True
         # A comparison that begins within a backward pass would miss the output layer.
         self._comparison = self.coordinator.gradients
