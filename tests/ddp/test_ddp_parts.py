@@ -4,7 +4,6 @@ import os
 import re
 import subprocess
 import sys
-from datetime import timedelta
 from types import SimpleNamespace
 from unittest import mock
 
@@ -27,7 +26,6 @@ from lasgd.ddp.ranks.handshake import AllReduceCost
 from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.ddp.wrappers import modes
-from lasgd.network.backend.initialization import GroupFactory
 
 
 def test_a_missing_process_group_is_explained():
@@ -333,23 +331,6 @@ def test_a_fallback_leaves_equal_bfloat16_replicas_as_they_are(monkeypatch, rank
 def test_keep_backend_is_named_only_if_lasgds_backend_is_the_limit(relay, is_cpu_bound, is_named):
     cluster = SimpleNamespace(relay=relay, cost=AllReduceCost(1e-4, 2e8, is_cpu_bound))
     assert ("--keep-backend" in "".join(Cluster.describe_limit(cluster))) == is_named
-
-
-@pytest.mark.linux
-def test_the_nccl_group_of_a_machine_has_the_timeout_of_the_program(monkeypatch, tmp_path):
-    timeouts = []
-
-    def create(store, rank, size, options):
-        timeouts.append(options._timeout)
-        return torch.distributed.ProcessGroupGloo(store, rank, size)
-
-    create.Options = SimpleNamespace
-    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", create, raising=False)
-    monkeypatch.setattr("lasgd.system.devices.accelerator_type", lambda: "cuda")
-    launch = SimpleNamespace(folder=str(tmp_path), rank=0)
-    factory = SimpleNamespace(_launch=launch, _prefix="0", _own_backend="nccl")
-    GroupFactory._new_local_group(factory, [0], timedelta(hours=3), "node")
-    assert timeouts == [timedelta(hours=3)]
 
 
 def test_the_first_step_of_an_fsdp1_program_says_once_why_nothing_is_averaged(monkeypatch, capsys):

@@ -97,14 +97,15 @@ def select_device(name: str | torch.device = "auto") -> torch.device:
     device_type = resolve_device_type(str(name))
     if device_type == "cpu":
         return CPU
-    device = _local_device(device_type)
+    device = local_device(device_type)
     if has_streams(device):
         # Otherwise every rank creates events and pinned memory in a context on GPU 0.
         torch.accelerator.set_device_index(device.index)
     return device
 
 
-def _local_device(device_type: str) -> torch.device:
+def local_device(device_type: str) -> torch.device:
+    """Returns the GPU of this process's local rank, without initializing it."""
     local_rank = int(os.environ.get("LOCAL_RANK", "0"))
     return torch.device(device_type, local_rank % count_accelerators())
 
@@ -114,7 +115,7 @@ def local_gpu_id() -> str:
     device_type = accelerator_type()
     if device_type is None or not has_streams(torch.device(device_type)):
         return ""
-    device = _local_device(device_type)
+    device = local_device(device_type)
     return str(_module(device).get_device_properties(device).uuid)
 
 

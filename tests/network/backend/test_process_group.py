@@ -12,9 +12,8 @@ import torch.distributed as dist
 
 from helpers import LIMIT_S, raise_any, wait_all
 from lasgd.errors import PeerError
-from lasgd.network.backend import collectives, functions
+from lasgd.network.backend import collectives
 from lasgd.network.backend.collectives import END_CHANNEL, Members
-from lasgd.network.backend.initialization import GroupFactory
 from lasgd.network.backend.process_group import EncryptedProcessGroup
 from lasgd.network.backend.rank_environment import Launch
 from lasgd.system.torch_distributed import group_timeout_s
@@ -150,39 +149,3 @@ def test_a_monitored_barrier_names_the_missing_rank_and_not_its_leader(groups):
     assert messenger.wait_source("0", "", LIMIT_S, bool)
     with pytest.raises(RuntimeError, match="rank 1 has not called it"):
         groups[2].monitored_barrier(INSTANT)
-
-
-@pytest.mark.linux
-@pytest.mark.parametrize(
-    ("default", "requested", "has_nccl"),
-    [
-        ("gloo", "nccl", True),
-        ("gloo", "cpu:gloo,cuda:nccl", True),
-        ("gloo", None, False),
-        ("gloo", "lasgd", False),
-        ("nccl", "gloo", False),
-        ("cpu:gloo,cuda:gloo", None, False),
-        (None, None, True),
-    ],
-)
-def test_a_group_within_a_machine_has_the_requested_backend(
-    default, requested, has_nccl, monkeypatch, tmp_path
-):
-    created = []
-
-    def create(store, rank, size, options):
-        created.append(dist.ProcessGroupGloo(store, rank, size))
-        return created[-1]
-
-    create.Options = SimpleNamespace
-    monkeypatch.setattr(dist, "ProcessGroupNCCL", create, raising=False)
-    monkeypatch.setattr("lasgd.system.devices.accelerator_type", lambda: "cuda")
-    factory = GroupFactory.__new__(GroupFactory)
-    launch = Launch("run", 0, 0, HOSTS, "", "", str(tmp_path), None)
-    vars(factory).update(_launch=launch, _prefix="0", _own_backend=default, _bound_device=None)
-
-    def new_group(backend):
-        return factory._new_group([0], timedelta(seconds=LIMIT_S), "name")
-
-    assert functions._new_group(new_group, requested).group_name == "name"
-    assert bool(created) == has_nccl

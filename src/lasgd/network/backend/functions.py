@@ -40,6 +40,8 @@ class GroupRequest(NamedTuple):
     """The backend that the program has passed to `new_group`."""
     channel: str = ""
     """A name that is equal on all ranks of the group, if PyTorch's name may not be."""
+    device: torch.device | None = None
+    """The `device_id` that the program has passed to `new_group`."""
 
 
 group_request = ContextVar("group_request", default=GroupRequest())  # noqa: B039  it is immutable
@@ -91,7 +93,7 @@ def _requesting(**fields: Any) -> Iterator[None]:
 
 
 def _new_group(original: Callable, backend: str | None = None, **arguments: Any) -> Any:
-    with _requesting(backend=backend):
+    with _requesting(backend=backend, device=arguments.get("device_id")):
         # Earlier releases would create that backend, which opens its own connections.
         if torch.__version__ < "2.13" and backend != "fake":
             backend = None

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from lasgd.network.backend.collectives import END_CHANNEL, Members
-from lasgd.network.backend.functions import BACKEND, group_request
+from lasgd.network.backend.functions import BACKEND, GroupRequest, group_request
 from lasgd.network.backend.process_group import EncryptedProcessGroup
 from lasgd.network.backend.rank_environment import Launch
 from lasgd.network.messaging.interfaces import LOOPBACK
@@ -154,7 +154,7 @@ class GroupFactory:
         request = group_request.get()
         channel = request.channel or group_name
         if len({launch.hosts[rank] for rank in ranks}) == 1:
-            group = self._new_local_group(ranks, timeout, channel, request.backend)
+            group = self._new_local_group(ranks, timeout, channel, request)
             group._set_group_name(group_name)
             if self._bound_device and not devices.accelerator_type():
                 # PyTorch asks for the backend of the `device_id`, even if there is no such device.
@@ -173,11 +173,11 @@ class GroupFactory:
         return group
 
     def _new_local_group(
-        self, ranks: list[int], timeout: timedelta, channel: str, backend: str | None = None
+        self, ranks: list[int], timeout: timedelta, channel: str, request: GroupRequest
     ) -> Any:
         """Returns a group with Gloo on loopback, and with the program's backend for its GPUs.
 
-        That is `backend` if the program has passed one to `new_group`.
+        That is the backend of the `request`, if the program has passed one to `new_group`.
         """
         c10d: Any = dist  # its stubs lack most of these names
         store = dist.FileStore(os.path.join(self._launch.folder, f"{self._prefix}-{channel}"), -1)
@@ -195,15 +195,27 @@ class GroupFactory:
         device = torch.device(devices.accelerator_type() or "cpu")
         native = devices.distributed_backend(device).upper()
         create = getattr(dist, f"ProcessGroup{native}", None)  # only for NCCL and XCCL
+        backend = request.backend
         if backend in (None, BACKEND):
             backend = self._own_backend
         choices = str(backend).lower().split(",")  # such as "cpu:gloo,cuda:nccl"
         if create is None or "gloo" in choices or f"{device.type}:gloo" in choices:
             group._register_backend(device, kinds.GLOO, gloo)
-        else:
-            options = create.Options()
-            options._timeout = timeout
-            group._register_backend(device, getattr(kinds, native), create(*arguments, options))
+            return group
+
+        options = create.Options()
+        options._timeout = timeout
+        options.global_ranks_in_group = ranks
+        options.group_name = channel
+        if create is getattr(dist, "ProcessGroupNCCL2", None):
+            # This class connects at once, and by default on the GPU of the rank within the group.
+            # The program may not have set its current device yet, so we choose as PyTorch does.
+            gpu = request.device or self._bound_device or devices.local_device(device.type)
+            group.bound_device_id = gpu  # registering a backend binds it to the group's device
+            gpu_backend = create(*arguments, options, gpu)
+        else:  # it connects at the first collective, on the device of the tensors
+            gpu_backend = create(*arguments, options)
+        group._register_backend(device, getattr(kinds, native), gpu_backend)
         return group
 
     def _close(self) -> None:
