@@ -6,6 +6,9 @@ COPY requirements.txt lasgd-*.whl ./
 RUN pip install --no-cache-dir -r requirements.txt ./lasgd-*.whl
 COPY . .
 
+# GKE only mounts the driver's libraries there. Without them, PyTorch finds no GPU.
+ENV LD_LIBRARY_PATH=/usr/local/nvidia/lib64${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}
+
 EXPOSE 29600
 # In this form no shell is in between, so lasgd gets the SIGTERM that stops the container.
 ENTRYPOINT ["lasgd", "run"]

@@ -135,3 +135,15 @@ def test_kubernetes_pods_join_through_the_service_and_sync_their_volumes():
     assert service["spec"]["ports"] == [{"port": first.hosting.port}]
     assert other.join == f"{service['metadata']['name']}:{first.hosting.port}"
     assert first.hosting.read_range() == (1, 1 + jobs[1]["spec"]["parallelism"])
+
+
+@pytest.mark.parametrize(
+    ("base_image", "others"), [({}, []), ({"LD_LIBRARY_PATH": "/cuda"}, ["/cuda"])]
+)
+def test_the_image_finds_the_driver_that_gke_mounts(tmp_path, base_image, others):
+    dockerfile = (LAUNCH / "Dockerfile").read_text()
+    [value] = re.findall("^ENV LD_LIBRARY_PATH=(.*)", dockerfile, re.MULTILINE)
+    # Docker expands variables as a shell does.
+    assert run_shell(f'printf %s "{value}" > path', tmp_path, **base_image) == 0
+    # An empty entry would stand for the working directory.
+    assert (tmp_path / "path").read_text().split(":") == ["/usr/local/nvidia/lib64", *others]
