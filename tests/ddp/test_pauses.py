@@ -82,7 +82,16 @@ def test_a_rank_gets_the_mean_after_all_others_have_exited(run, wrapper, saver):
 
 
 def test_a_module_that_outlives_its_wrapper_is_the_mean(run):
-    common(run("returns_the_module", (0, 0, 1)), "digest")
+    ranks = run("returns_the_module", (0, 0, 1))
+    common(ranks, "digest")
+    assert common(ranks, "pauses in finalizers") == 0
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
+def test_a_model_may_be_built_on_one_thread_and_trained_on_others(run, wrapper):
+    ranks = run("trains_on_other_threads", WRAPPER=wrapper)
+    assert len(common(ranks, "seen")) == 3
+    assert ranks[0].result["averaged"] > 40
 
 
 @pytest.mark.parametrize(

@@ -421,7 +421,7 @@ def deleted():
     weight = weakref.ref(training.model.module[0].weight)
     del training
     gc.collect()
-    gc.collect()
+    torch.cuda.empty_cache()
     return {"is_freed": weight() is None, "threads": [each.name for each in threading.enumerate()]}
 
 
@@ -463,6 +463,7 @@ def on_simulated_cuda():
     ]
     del training
     gc.collect()
+    torch.cuda.empty_cache()
     return {
         "synchronizations": synchronizations,
         "hazards": list(simulated_device.hazards),

@@ -11,6 +11,7 @@ import os
 import random
 import signal
 import sys
+import threading
 import time
 
 import torch
@@ -183,7 +184,22 @@ def saves_after_the_others_have_ended():
 def returns_the_module():
     module = Program().train(40).module
     gc.collect()
-    return {"digest": fingerprint(module._modules["0"]._parameters.values())}
+    pauses = counts()["pauses"]
+    return {"digest": fingerprint(module.parameters()), "pauses in finalizers": pauses}
+
+
+def trains_on_other_threads():
+    """Each epoch has a thread of its own, and the main thread builds and saves the model."""
+    program = Program()
+    seen = []
+    for _ in range(2):
+        thread = threading.Thread(target=lambda: seen.append(program.train(20).evaluate()))
+        thread.start()
+        thread.join()
+    thread = threading.Thread(target=program.train, args=(20,))
+    thread.start()
+    thread.join()
+    return {"seen": [*seen, program.evaluate(program.saved())], **counts()}
 
 
 def keeps_its_progress():

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any
 
 from lasgd.system.signals import INTERRUPTED, STOP_SIGNALS
@@ -26,8 +25,7 @@ def signal_handler(handler: Any, signals: Iterable[int], replaces: Any = None) -
     signals that currently have that handler are changed instead.
     """
     with ExitStack() as stack:
-        # Python lets only the main thread install signal handlers.
-        if threading.current_thread() is threading.main_thread():
+        with suppress(ValueError):  # Python lets only the main thread install signal handlers
             for signum in signals:
                 previous = signal.getsignal(signum)
                 if _may_replace(previous, replaces):

@@ -7,12 +7,13 @@ freed. Both would waste gigabytes on buffers that are as large as a model.
 from __future__ import annotations
 
 import contextlib
-import weakref
 from collections import deque
 from collections.abc import Iterator
 
 import torch
 from torch import Tensor
+
+from lasgd.system.threads import call_when_collected
 
 LARGE_BYTES = 2**24
 ROUNDING = "pinned_max_round_threshold_mb"
@@ -29,7 +30,7 @@ def allocate(size: int, dtype: torch.dtype) -> Tensor:
     release_freed()
     with _without_rounding():
         tensor = torch.empty(size, dtype=dtype, device="cpu", pin_memory=True)
-    weakref.finalize(tensor.untyped_storage(), _freed.append, True).atexit = False
+    call_when_collected(tensor.untyped_storage(), _freed.append, True)
     return tensor
 
 

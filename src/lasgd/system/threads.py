@@ -1,21 +1,45 @@
-"""Tells the training thread from other threads. No other module asks for a thread's identity.
+"""Tells on which thread the program calls. No other module asks for that, or creates a finalizer.
 
-On a GPU, autograd runs the hooks of a backward pass on a thread of its own, while the training
-thread waits. On a CPU, it runs them on the training thread. Everything here gives the same answer
-in both cases.
+Two kinds of code run on a thread that says nothing about the program:
+
+- Autograd runs the hooks of a backward pass on the thread that has called `backward` if the model
+  is on a CPU. On a GPU, it runs them on a thread of its own, while the caller waits.
+- The garbage collector runs a finalizer on any thread, in the middle of any other code.
+
+Such code has no `calling_thread`, so it behaves alike wherever it runs.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import threading
+import weakref
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
 
-import torch
+
+class _Local(threading.local):
+    finalizers = 0
+    """How many are running on this thread. One may free the owner of another."""
+
+
+_local = _Local()
 
 
 def is_in_backward() -> bool:
     """Returns whether the caller is a part of a backward pass, such as a hook or a callback."""
+    import torch  # the launchers use this module without PyTorch
+
     return torch._C._current_graph_task_id() != -1
+
+
+def calling_thread() -> threading.Thread | None:
+    """Returns the current thread, or None within a backward pass or a finalizer."""
+    if is_in_backward() or _local.finalizers:
+        return None
+    return threading.current_thread()
 
 
 class TrainingThread:
@@ -27,21 +51,50 @@ class TrainingThread:
 
     def __init__(self) -> None:
         self._process_id = os.getpid()
-        self._thread = threading.main_thread()
-        self.claim()
+        self._thread = calling_thread()
 
     def claim(self) -> None:
-        """Makes the caller the training thread, unless it is a part of a backward pass."""
-        if not is_in_backward():
-            self._thread = threading.current_thread()
+        """Makes the `calling_thread`, if there is one, the training thread."""
+        self._thread = calling_thread() or self._thread
 
     @property
     def is_calling(self) -> bool:
-        """Whether the training loop itself is calling, and not a backward pass or a fork."""
-        if is_in_backward() or os.getpid() != self._process_id:
-            return False
-        return threading.current_thread() is self._find()
+        """Whether it is the `calling_thread`. That is never so in a forked process."""
+        return calling_thread() is self._find() and os.getpid() == self._process_id
+
+    def read_frame(self) -> FrameType | None:
+        """Returns the innermost frame of its call stack."""
+        return _read_frames().get(self._find())
 
     def _find(self) -> threading.Thread:
         thread = self._thread
-        return thread if thread.is_alive() else threading.main_thread()
+        if thread is None or not thread.is_alive():
+            return threading.main_thread()
+        return thread
+
+
+def read_other_frames() -> dict[threading.Thread, FrameType]:
+    """Returns the innermost frame of each other thread that runs Python code."""
+    own = threading.get_ident()
+    return {thread: frame for thread, frame in _read_frames().items() if thread.ident != own}
+
+
+def _read_frames() -> dict[threading.Thread, FrameType]:
+    frames = sys._current_frames()
+    return {each: frames[each.ident] for each in threading.enumerate() if each.ident in frames}
+
+
+def call_when_collected(owner: object, action: Callable[..., object], *arguments: Any) -> None:
+    """Calls `action(*arguments)` when `owner` is garbage-collected, but not at the exit.
+
+    The action may interrupt code that holds any lock, so it must neither wait nor take a lock.
+    """
+
+    def finalize() -> None:
+        _local.finalizers += 1
+        try:
+            action(*arguments)
+        finally:
+            _local.finalizers -= 1
+
+    weakref.finalize(owner, finalize).atexit = False

@@ -22,6 +22,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.system.threads import is_in_backward
 from lasgd.system.torch_distributed import is_dtensor
 
 FIRST_STEPS = 16
@@ -91,7 +92,7 @@ def _observe_passes() -> None:
 
     def examine_and_run(roots: Any, *args: Any, **kwargs: Any) -> Any:
         # Reentrant checkpointing runs a pass for a part of the model within the program's pass.
-        is_own = not torch.compiler.is_compiling() and torch._C._current_graph_task_id() == -1
+        is_own = not torch.compiler.is_compiling() and not is_in_backward()
         if is_own and _looking:
             _examine(roots, inputs=args[INPUTS_POSITION])
         return run_backward(roots, *args, **kwargs)

@@ -19,6 +19,7 @@ from lasgd.averaging.update_rule.hyperparameters import (
     Hyperparameters,
     first_momentum,
 )
+from lasgd.system.threads import is_in_backward
 
 WATCHED_PARAMETERS = 8
 """This many parameters of each optimizer show which backward passes reach it."""
@@ -85,7 +86,7 @@ class ObjectiveMonitor:
         steps = max(self._steps.values())
         if self._graphs:
             self._graphs.record_steps(steps)
-        if torch._C._current_graph_task_id() == -1:
+        if not is_in_backward():
             self._judge(steps)
         else:  # the step may be a hook of a parameter, whose hooks must not change meanwhile
             Variable._execution_engine.queue_callback(lambda: self._judge(steps))

@@ -120,7 +120,10 @@ class HyperparameterOverride:
         self._frozen: dict[_GroupKey, set[int]] = {}
         # The group and the id of each parameter, under both its id and its memory key.
         self._groups: dict[Hashable, tuple[_GroupKey, int]] = {}
-        self._group_sizes: dict[_GroupKey, int] = {}
+        # How often a parameter was not found there. The communicator changes nothing else.
+        self._misses = 0
+        # The size of each group when its parameters were registered, and the misses until then.
+        self._registered: dict[_GroupKey, tuple[int, int]] = {}
         keys = [(each, index) for each in optimizers for index in range(len(each.param_groups))]
         self._low_precision = dict(zip(keys, low_precision, strict=False))
 
@@ -156,7 +159,7 @@ class HyperparameterOverride:
             return 0.0
         found = self._find_group(parameter)
         if found is None:
-            self._group_sizes.clear()  # it has new memory, which the next step then registers
+            self._misses += 1  # it has new memory, which the next step then registers
             return 0.0
         key, _ = found
         return 0.0 if self.is_frozen(parameter) else self._momenta.get(key, 0.0)
@@ -315,8 +318,9 @@ class HyperparameterOverride:
         return max_outer_momentum(rates, conditions)
 
     def _register_parameters(self, key: _GroupKey, parameters: Sequence[Tensor]) -> None:
-        if self._group_sizes.get(key) != len(parameters):  # the script may add parameters
-            self._group_sizes[key] = len(parameters)
+        state = len(parameters), self._misses  # the script may add or move parameters
+        if self._registered.get(key) != state:
+            self._registered[key] = state
             for parameter in parameters:
                 entry = key, id(parameter)
                 self._groups[id(parameter)] = self._groups[memory_key(parameter)] = entry

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import queue
-import threading
 from collections import deque
 from collections.abc import Sequence
 
@@ -17,14 +16,15 @@ from torch import Tensor
 from lasgd.averaging.tensors.stream_fences import StreamFences
 from lasgd.errors import LasgdError
 from lasgd.system import devices
+from lasgd.system.threads import TrainingThread, is_in_backward
 
 
 class ModelReader:
-    """Copies tensors of one model to the host for any thread. Create it on the training thread."""
+    """Copies tensors of one model to the host for any thread."""
 
     def __init__(self, fences: StreamFences):
         self._fences = fences
-        self._training_thread = threading.get_ident()
+        self._thread = TrainingThread()
         self._requests: deque[tuple[Sequence[Tensor], queue.Queue[list[Tensor] | None]]] = deque()
         self._is_closed = False
 
@@ -39,7 +39,10 @@ class ModelReader:
         Any thread may call it, but not under the replica's lock. Raises LasgdError if the training
         thread is needed, and does not call `serve` within `timeout_s`.
         """
-        if not self.needs_training_thread or threading.get_ident() == self._training_thread:
+        # The training thread waits for a backward pass, and so could not serve its hooks.
+        if self._thread.is_calling or is_in_backward():
+            return _to_host(tensors)
+        if not self.needs_training_thread:
             with self._fences.training_stream():
                 return _to_host(tensors)
         reply: queue.Queue[list[Tensor] | None] = queue.Queue()
@@ -65,6 +68,7 @@ class ModelReader:
 
         The training thread calls it at each step boundary, and whenever it waits for the run.
         """
+        self._thread.claim()
         while self._requests:
             tensors, reply = self._requests.popleft()
             reply.put(_to_host(tensors))

@@ -19,7 +19,6 @@ from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Annotated, Literal, NamedTuple
 
-import torch
 import torch.distributed as dist
 from msgspec import Meta
 
@@ -29,6 +28,7 @@ from lasgd.network.messaging.messenger import KEEPALIVE_S, LinkStatus
 from lasgd.network.messaging.protocol import Count, Label, Seconds, decode, encode
 from lasgd.network.transport.peers import Peers
 from lasgd.system.output import report
+from lasgd.system.threads import TrainingThread
 from lasgd.system.torch_distributed import group_timeout_s
 
 
@@ -48,15 +48,15 @@ class Position(NamedTuple):
 
 
 class CallLog:
-    """Counts the collectives of the thread that has created it. Any thread may read `position`."""
+    """Counts the collectives of the training thread. Any thread may read `position`."""
 
-    def __init__(self, node: Collection[int]) -> None:
+    def __init__(self, node: Collection[int], thread: TrainingThread) -> None:
         """`node` has the ranks of this rank's machine."""
         self.position = Position(0, 0, {})
         self.between_machines = 0
         """The collectives so far on groups that have a rank of another machine."""
         self._node = set(node)
-        self._thread = threading.get_ident()
+        self._thread = thread
 
     def restart(self) -> None:
         """Begins to count again. All ranks must call it at the same point."""
@@ -68,8 +68,7 @@ class CallLog:
 
     def is_counted(self) -> bool:
         """Returns whether a collective that is called now has the same place on all ranks."""
-        is_in_backward = torch._C._current_graph_task_id() != -1
-        return not is_in_backward and threading.get_ident() == self._thread
+        return self._thread.is_calling
 
     def spans_machines(self, group: object) -> bool:
         """Returns whether a process group has a rank of another machine."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import struct
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -22,6 +21,7 @@ from lasgd.ddp.checks.lockstep import Lockstep, Status
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.network.messaging.message_stream import Priority
 from lasgd.network.messaging.protocol import require
+from lasgd.system.threads import TrainingThread
 
 READS = ("__bool__", "__float__", "item", "numpy", "tolist")
 PROBE_GROWTH = 1.25
@@ -46,7 +46,8 @@ WAITS_FOR_NORMS = (
 class ReadProbe:
     """Finds out whether the program reads any tensor between taking a norm and its step."""
 
-    def __init__(self) -> None:
+    def __init__(self, thread: TrainingThread) -> None:
+        self._thread = thread
         self.has_read = False
         """The result of the latest probe."""
         self._due = 0.0
@@ -68,10 +69,8 @@ class ReadProbe:
         GradScaler.step = self._ending(GradScaler.step, has_read=False)
 
     def _ending(self, original: Callable, has_read: bool) -> Callable:
-        thread = threading.get_ident()
-
         def call(*args: Any, **kwargs: Any) -> Any:
-            if self._undo and threading.get_ident() == thread:
+            if self._undo and self._thread.is_calling:
                 self.has_read = has_read
                 self.end()
             return original(*args, **kwargs)
@@ -88,11 +87,17 @@ class ReadProbe:
 class NormExchange:
     """Exchanges the machines' norms. It is no collective, because a rank may leave one out."""
 
-    def __init__(self, cluster: Cluster, lockstep: Lockstep, say: Callable[[str], None]):
+    def __init__(
+        self,
+        cluster: Cluster,
+        lockstep: Lockstep,
+        say: Callable[[str], None],
+        thread: TrainingThread,
+    ):
         self._cluster = cluster
         self._lockstep = lockstep
         self._say = say
-        self._probe = ReadProbe()
+        self._probe = ReadProbe(thread)
         self._is_needed = False  # whether the latest probe of any machine has found a read
         self._has_explained = False
         self._passes = 0

@@ -20,6 +20,7 @@ from lasgd.ddp.checks.lockstep import LEAD
 from lasgd.network.messaging.protocol import decode, encode
 from lasgd.network.transport.peers import Peers
 from lasgd.system.devices import HostCopy
+from lasgd.system.threads import call_when_collected
 from lasgd.system.timeouts import MAX_TIMEOUT_S
 from lasgd.system.torch_distributed import plain_parts
 
@@ -81,7 +82,7 @@ class ShardCheck:
     def add(self, model: Model) -> None:
         """Compares a model for as long as it exists."""
         sweep = _Sweep(weakref.ref(model))
-        weakref.finalize(model, setattr, sweep, "pieces", None).atexit = False
+        call_when_collected(model, setattr, sweep, "pieces", None)
         self._sweeps.append(sweep)
 
     def wait_different(self, is_exact: bool) -> list[Tensor] | None:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
-import sys
-import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -50,7 +48,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count, Seconds
 from lasgd.system import pinned_memory
 from lasgd.system.devices import is_capturing
-from lasgd.system.threads import TrainingThread
+from lasgd.system.threads import TrainingThread, call_when_collected
 from lasgd.system.user_input import read_variable
 
 FIRST_PASSES = 3
@@ -87,7 +85,11 @@ _EQUALIZED = "from the mean weights, with the first machine's optimizer state"
 
 
 class Coordinator:
-    """Owns the connections, the choice and the averaging. Only the training thread calls it."""
+    """Owns the connections, the choice and the averaging.
+
+    The training thread calls it, and so do the hooks of a backward pass for which that thread
+    waits. Only `_remove` may run at any time.
+    """
 
     def __init__(self, cluster: Cluster, timeout_s: float | None):
         self.cluster = cluster
@@ -102,11 +104,12 @@ class Coordinator:
         self.last_check: Callable[[], None] = lambda: None
         """Raises an error about the last iteration, which no forward pass follows."""
         self._say = self.monitor.say
-        self.calls = CallLog(next(node for node in cluster.nodes if cluster.rank in node))
+        node = next(node for node in cluster.nodes if cluster.rank in node)
+        self.calls = CallLog(node, self.thread)
         program_calls.add_handler(self._on_call)
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s, self.calls)
         self._norms: NormRatios | None = None
-        self._exchange = NormExchange(cluster, self._lockstep, self._say)
+        self._exchange = NormExchange(cluster, self._lockstep, self._say, self.thread)
         self._choice = Choice()
         self._times = Collator[IterationTimes](cluster.leaders)
         self._kind: Kind = "exact"  # of the current iteration
@@ -117,7 +120,7 @@ class Coordinator:
         self._is_timer_outdated = False
         self._has_new_pass = False
         self._has_explained = False
-        self._reductions: list[Reduction] = []  # the wrappers of the current training
+        self._wrappers: dict[Reduction, None] = {}  # of the current training, as an ordered set
         self._numbers = itertools.count()
         self.background: BackgroundAveraging | None = None
         self._optimizers = OptimizerWatch(
@@ -146,6 +149,7 @@ class Coordinator:
         return not self.background or self.background.pauses.wait_last_mean()
 
     def _wait_reached(self, status: Status, timeout_s: float | None = None) -> None:
+        self.thread.claim()  # the earlier training is over, on whichever thread it has run
         try:
             if not status.problem:
                 self._wait_last_mean()
@@ -158,27 +162,36 @@ class Coordinator:
         """Adds a wrapper to the training that is about to begin."""
         if self._passes:
             self._passes = 0
-            self._reductions = []
+            self._wrappers.clear()
             self._is_timer_outdated = True
         self._optimizers.forget_wrappers()
         reduction.number = next(self._numbers)
-        self._reductions.append(reduction)
+        self._wrappers[reduction] = None
         self._optimizers.has_shards = all(each.grid for each in self._reductions)
-        weakref.finalize(wrapper, self._remove, weakref.ref(reduction)).atexit = False
+        call_when_collected(wrapper, self._remove, weakref.ref(reduction))
 
     def _remove(self, reference: weakref.ref[Reduction]) -> None:
-        """Releases the memory of a wrapper that has been deleted."""
+        """Forgets a wrapper that has been deleted. It is a finalizer, so it must not wait."""
         if reduction := reference():
             reduction.remove_hooks()
-            self._reductions = [each for each in self._reductions if each is not reduction]
-        # The garbage collector may also call this on one of the threads that would be joined.
-        if self._reductions or threading.current_thread().name.startswith("lasgd"):
+            self._wrappers.pop(reduction, None)
+        if self._wrappers:
             return
-        # A program whose function ends with an exception does not wait for the other ranks.
-        if sys.exception() or self._wait_last_mean():
+        if background := self.background:
+            # The module may outlive its wrapper and must get the mean, which takes a pause.
+            background.pauses.defer(self._wait_released)
+        else:
+            self._release_training()
+
+    def _wait_released(self) -> None:
+        """Ends the averaging of wrappers that have all been deleted, and frees its memory."""
+        if not self._wrappers and self._wait_last_mean():
+            self._release_training()
             self._stop_averaging()
-            self._optimizers.release()
-            self.gradients = None
+
+    def _release_training(self) -> None:
+        self._optimizers.release()
+        self.gradients = None
 
     def wait_exact_for_good(self, reason: str) -> None:
         """Makes the run exact at once, and stops comparing the passes of the ranks. Collective."""
@@ -196,6 +209,10 @@ class Coordinator:
         if self.background or self._choice.fallbacks:
             raise ConfigurationError(f"rank {self.cluster.rank}: {CAPTURED_STEP}")
         self._move(Event.NEVER, "the program captures its training step in a CUDA graph")
+
+    @property
+    def _reductions(self) -> list[Reduction]:
+        return list(self._wrappers)  # a copy, because a finalizer may remove one at any time
 
     @property
     def _parameters(self) -> list[Tensor]:
@@ -287,8 +304,8 @@ class Coordinator:
         for statuses in compared:
             self._add_times(statuses)
             self._wait_followed(statuses, reduction)
-        if reduction not in self._reductions:  # it is trained along with a newer wrapper
-            self._reductions.append(reduction)
+        if reduction not in self._wrappers:  # it is trained along with a newer wrapper
+            self._wrappers[reduction] = None
             self._optimizers.expect_other_parameters()
             self._move(Event.CHANGE)
         self._wait_chosen(reduction)

@@ -121,6 +121,8 @@ class Looks:
         global _current
         self.is_inside = False
         """True within a look or a forward pass, whose weights must stay as they are."""
+        self.deferred: Callable[[], None] | None = None
+        """What the training thread calls before it looks at any module, or frees cached memory."""
         self._pauser = pauser
         self._thread = thread
         # One line may train with gradients, and validate without them.
@@ -199,6 +201,8 @@ _current: Looks | None = None
 
 def begin(module: nn.Module | None, look: Look) -> Looks | None:
     """Begins a look. Pass the result to `end`."""
+    if _current is not None and _current.deferred:
+        _wait_deferred()
     looks = _current
     if looks is None or not looks.watches(module):
         return None
@@ -209,6 +213,13 @@ def begin(module: nn.Module | None, look: Look) -> Looks | None:
         looks.is_inside = False
         raise
     return looks
+
+
+@torch._disable_dynamo
+def _wait_deferred() -> None:
+    # No variable refers to `_current`, whose memory the action may want to free.
+    if _current is not None and _current.deferred and _current.watches(None):
+        _current.deferred()
 
 
 def end(looks: Looks | None) -> None:
@@ -241,6 +252,9 @@ def _replace_methods() -> None:
     for kind in (SpectralNorm, WeightNorm):
         replace(kind, "apply", lambda own: staticmethod(reading(own)))
         replace(kind, "remove", reading)
+    # A program that has deleted its model expects this call to free the memory.
+    for module in (torch.accelerator, torch.cuda, torch.mps, torch.xpu):
+        replace(module, "empty_cache", _freeing)
     # A compiled wrapper then compiles the module's own forward pass, as it does without lasgd.
     for function in (_Call.__call__, begin, end, Looks.watches):
         torch._dynamo.eval_frame.skip_code(function.__code__)
@@ -287,6 +301,15 @@ def _pruning(original: Any) -> Any:
         return original.__func__(kind, module, *args, **kwargs)
 
     return classmethod(apply)
+
+
+def _freeing(original: Callable) -> Callable:
+    @functools.wraps(original)
+    def empty_cache() -> None:
+        _wait_deferred()
+        original()
+
+    return empty_cache
 
 
 def reading(original: Callable) -> Callable:

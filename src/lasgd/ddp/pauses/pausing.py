@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import operator
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import starmap
 from typing import Any, Protocol
 
@@ -62,7 +62,7 @@ class WrappedModel(Protocol):
 
 
 class Pauses:
-    """Gives the models of one averaging their mean. Only the training thread calls it."""
+    """Gives the models of one averaging their mean, on the training thread."""
 
     def __init__(
         self,
@@ -151,14 +151,17 @@ class Pauses:
         self._looks.close()
         self.board.close()
 
+    def defer(self, action: Callable[[], None]) -> None:
+        """Makes the training thread call `action` before each look. Any thread may call it."""
+        self._looks.deferred = action
+
     # A pause
 
     @property
     def is_possible(self) -> bool:
-        """Whether the weights may change now."""
-        is_in_backward = torch._C._current_graph_task_id() != -1
+        """Whether the weights may change now, given that the training thread is calling."""
         is_recorded = torch.jit.is_tracing() or torch._C._are_functorch_transforms_active()
-        if is_in_backward or is_recorded or self._watch.is_stepping:
+        if is_recorded or self._watch.is_stepping:
             return False
         return self._averager.has_started and not is_capturing(self._layout.device)
 

@@ -21,6 +21,7 @@ from lasgd.ddp.wrappers import meshes, named_meshes
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
 from lasgd.system import devices
+from lasgd.system.threads import is_in_backward
 from lasgd.system.torch_distributed import is_dtensor
 
 _obstacle = ""
@@ -209,7 +210,7 @@ class _ShardedModule:
     @torch._disable_dynamo
     def _before_forward(self, *_: Any) -> None:
         # Activation checkpointing repeats forward passes within the backward pass.
-        if torch._C._current_graph_task_id() == -1:
+        if not is_in_backward():
             self.root._wait_forward()
 
     @torch._disable_dynamo

@@ -18,7 +18,7 @@ from lasgd.averaging.tensors.flat_layout import is_singular_vector
 from lasgd.ddp.checks.unaveraged import read_buffer
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.ranks.handshake import Handshake
-from lasgd.system.devices import is_capturing
+from lasgd.system import devices
 
 HAS_HOOK = "the program has registered a communication hook"
 
@@ -45,6 +45,7 @@ class DdpReduction(Reduction):
         hook = self._on_gradient
         self._handles = [each.register_post_accumulate_grad_hook(hook) for each in parameters]
         self._is_in_pass = False
+        self._stream: Any = None  # of the latest forward pass
         self.has_hook = False
         """Whether lasgd's communication hook has been registered."""
         self._program_hook: Callable[[dist.GradBucket], Future[Tensor]] | None = None
@@ -93,7 +94,7 @@ class DdpReduction(Reduction):
         It communicates only where DDP would, because one rank may run a forward pass alone.
         """
         wrapper = self.wrapper
-        if torch.is_grad_enabled() and is_capturing(self.device):
+        if torch.is_grad_enabled() and devices.is_capturing(self.device):
             self.coordinator.allow_capture()
             # Events that are recorded in a graph cannot be read, so this pass is not observed.
             self.expects_pass = self._is_in_pass = False
@@ -107,6 +108,8 @@ class DdpReduction(Reduction):
             return group
         self._use_group(group)
         self._is_in_pass = False
+        if devices.has_streams(self.device):
+            self._stream = devices.current_stream(self.device)
 
         self.expects_pass |= wrapper.require_backward_grad_sync
         self.coordinator.begin_forward(self)
@@ -136,7 +139,9 @@ class DdpReduction(Reduction):
     def _wait_pass(self) -> None:
         self.expects_pass = False
         self._is_in_pass = True
-        self.coordinator.wait_pass(self, self.coordinator.timer)
+        # A gradient hook has the stream on which DDP was created, which need not be the loop's.
+        with devices.use_stream(self.device, self._stream):
+            self.coordinator.wait_pass(self, self.coordinator.timer)
         # DDP has seen no gradient yet, so even this pass is exact if averaging has just ended.
         self._use_group(self.node_group or self._world)
         if self.node_group and not self.has_hook:

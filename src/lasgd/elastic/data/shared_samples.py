@@ -23,6 +23,7 @@ from lasgd.elastic.progress.schedule import SamplerReport, SampleSchedule, check
 from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.errors import ConfigurationError, DataError, format_count
 from lasgd.network.messaging.protocol import Count
+from lasgd.system.threads import calling_thread
 
 RESERVED_ROUNDS = 2.0
 """How far ahead a rank reserves samples, as a multiple of the longest recent time between two
@@ -230,8 +231,7 @@ class SharedData:
         self._draw_size = 1  # the positions per batch, of all ranks of a node together
         self._min_draw_size = 1  # the loader drops a smaller batch
         self._yielded = 0  # the samples that the loop has received since the latest optimizer step
-        self._training_thread = threading.get_ident()
-        self._loop_thread = self._training_thread  # the thread that iterates over `batches`
+        self._loop_thread: threading.Thread | None = None  # the thread that iterates over `batches`
 
     @property
     def schedule(self) -> SampleSchedule | None:
@@ -309,7 +309,7 @@ class SharedData:
         """Yields this rank's batches from `position` until `end` or the end of the epoch."""
         cursor = self.cursor
         assert cursor is not None
-        self._loop_thread = threading.get_ident()
+        self._loop_thread = calling_thread()
         set_epoch(loader, position // sampler.size)
         draws = self._draws(cursor, min(end, self._latest_schedule().epoch_end(position)))
         for batch, samples in sampler.load(
@@ -348,8 +348,8 @@ class SharedData:
         """
         if self.cursor is None:
             return
-        is_training_thread = threading.get_ident() == self._training_thread
-        if is_training_thread and self._loop_thread != self._training_thread:
+        stepping_thread = calling_thread()
+        if stepping_thread and self._loop_thread and stepping_thread is not self._loop_thread:
             # That thread takes batches ahead, which would be marked as trained too early.
             raise ConfigurationError(
                 "averaging.batches is iterated on another thread than the one that steps the "

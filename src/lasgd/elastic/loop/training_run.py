@@ -284,6 +284,7 @@ class TrainingRun:
     def _poll(self) -> None:
         """Raises a background thread's failure, and copies any weights that a thread waits for."""
         self.lifecycle.raise_failure()
+        self.peer_stats.stall_detector.thread.claim()
         self.replica.reader.serve()
 
     def wait_attached(self) -> None:

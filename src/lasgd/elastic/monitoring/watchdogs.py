@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 import sysconfig
-import threading
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -15,6 +13,7 @@ import numpy as np
 
 from lasgd.averaging.interface.status import RankCounters, RankRequestFlags, RankStatusField
 from lasgd.system.process_trees import is_parent_alive
+from lasgd.system.threads import TrainingThread
 
 MIN_STALL_S = 60.0
 """The minimum seconds without a local step before a rank counts as stalled."""
@@ -42,15 +41,12 @@ class StallDetector:
     """
 
     def __init__(self, rank: int, warn: Callable[[str], None]):
-        """Creates the detector.
-
-        Call it on the training thread, whose stack is reported when this rank stalls.
-        """
+        self.thread = TrainingThread()
+        """The thread whose stack is reported when this rank stalls."""
         self.stalled: frozenset[int] = frozenset()
         """The ranks that were stalled in the latest round."""
         self._rank = rank
         self._warn = warn
-        self._training_thread = threading.get_ident()
         self._last_steps: dict[int, tuple[float, float]] = {}  # by rank: the count, and since when
         self._reported: set[str] = set()
 
@@ -72,7 +68,7 @@ class StallDetector:
     def _report(self, rank: int) -> None:
         message = f"rank {rank} has taken no local step for a long time"
         if rank == self._rank:
-            stack = traceback.extract_stack(sys._current_frames().get(self._training_thread))
+            stack = traceback.extract_stack(self.thread.read_frame())
             own = [entry for entry in stack if not entry.filename.startswith(_LIBRARY_PREFIXES)]
             frame = (own or stack)[-1]
             message += f". It is stalled at {frame.filename}, line {frame.lineno}: {frame.line}"

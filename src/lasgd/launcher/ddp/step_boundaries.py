@@ -12,6 +12,7 @@ from typing import Any
 
 from lasgd.launcher.processes.progress_file import HOLD, ProgressFile
 from lasgd.system.signals import send_signal
+from lasgd.system.threads import read_other_frames
 
 MAX_HOLD_S = 5.0
 """How long a rank waits for the machines to agree on the step at which all ranks stop."""
@@ -99,14 +100,10 @@ class BackgroundWork:
 
 
 def _working_threads() -> list[threading.Thread]:
-    frames = sys._current_frames()
-    del frames[threading.get_ident()]
     return [
         thread
-        for thread in threading.enumerate()
-        if thread.ident in frames
-        and not thread.name.startswith("lasgd")
-        and not _is_idle(frames[thread.ident], thread.daemon)
+        for thread, frame in read_other_frames().items()
+        if not thread.name.startswith("lasgd") and not _is_idle(frame, thread.daemon)
     ]
 
 

@@ -12,7 +12,6 @@ import os
 import socket
 import threading
 import time
-import weakref
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,6 +31,7 @@ from lasgd.network.messaging.store_server import (
     join_frames,
     split_frames,
 )
+from lasgd.system.threads import call_when_collected
 
 RESEND_INTERVAL_S = 1.0
 MAX_RESEND_INTERVAL_S = 8.0
@@ -75,8 +75,7 @@ class StoreClient:
         self._idle: list[ClientConnection] = []
         self._lock = threading.Lock()
         self._is_closed = False
-        # Not at exit: a daemon thread may still be using its connection.
-        weakref.finalize(self, _destroy_context, self._context, self._idle).atexit = False
+        call_when_collected(self, _destroy_context, self._context, self._idle)
 
     def request(self, operation: str, *arguments: bytes, timeout_s: float) -> list[bytes]:
         """Sends a request to the store server, waits for the reply and returns its results.

@@ -1,0 +1,108 @@
+"""Nothing depends on which thread runs a hook or a finalizer."""
+
+import ast
+import gc
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+
+import lasgd
+from lasgd.system import threads
+from lasgd.system.threads import TrainingThread, call_when_collected, calling_thread
+from simulated_devices import on_devices
+
+ROOT = Path(lasgd.__file__).parent
+RESERVED = {
+    "threading": {"current_thread", "get_ident", "get_native_id", "local", "main_thread"},
+    "_thread": {"get_ident", "get_native_id"},
+    "sys": {"_current_frames"},
+    "weakref": {"finalize"},
+}
+
+
+def find_violations(source: str) -> list[str]:
+    """Returns what asks for the current thread, inherits from it, or is a finalizer."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(ast.Name(module), name) if name in RESERVED.get(module, ()):
+                found.append(name)
+            case ast.ImportFrom(module, aliases):
+                found += [each.name for each in aliases if each.name in RESERVED.get(module, ())]
+            case ast.FunctionDef("__del__"):
+                found.append("__del__")
+            case ast.Call(ast.Attribute(ast.Name("weakref"), "ref" | "proxy"), [_, _]):
+                found.append("a weak reference with a callback")
+            # It would be a daemon only if autograd's thread has created it.
+            case ast.Call(ast.Attribute(_, "Thread") | ast.Name("Thread"), _, keywords):
+                if "daemon" not in {each.arg for each in keywords}:
+                    found.append("a thread without `daemon`")
+    return found
+
+
+def test_one_module_alone_asks_for_the_current_thread_or_creates_finalizers():
+    paths = set(ROOT.rglob("*.py")) - {Path(threads.__file__)}
+    found = {path: find_violations(path.read_text(encoding="utf-8")) for path in paths}
+    assert {path: names for path, names in found.items() if names} == {}
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "owner = threading.get_ident()",
+        "from threading import current_thread",
+        "class State(threading.local): ...",
+        "weakref.finalize(model, close)",
+        "weakref.ref(model, close)",
+        "def __del__(self): ...",
+        "threading.Thread(target=run)",
+    ],
+)
+def test_the_search_finds_a_violation(source):
+    assert find_violations(source)
+
+
+def test_the_thread_that_has_claimed_last_is_the_training_thread():
+    thread = TrainingThread()
+    with ThreadPoolExecutor(1) as other:
+        assert thread.is_calling and not other.submit(lambda: thread.is_calling).result()
+        other.submit(thread.claim).result()
+        assert not thread.is_calling and other.submit(lambda: thread.is_calling).result()
+        assert thread.read_frame() is not None
+
+
+def test_the_main_thread_succeeds_a_training_thread_that_has_ended():
+    thread = TrainingThread()
+    with ThreadPoolExecutor(1) as other:
+        other.submit(thread.claim).result()
+    assert thread.is_calling
+
+
+@on_devices("cpu", "cuda")
+def test_a_backward_pass_neither_is_the_training_thread_nor_becomes_it(device):
+    earlier = TrainingThread()
+    created = []
+    answers = []
+
+    def hook(*_):
+        earlier.claim()
+        created.append(TrainingThread())
+        answers.extend([earlier.is_calling, created[-1].is_calling])
+
+    weight = torch.ones(1, device=device, requires_grad=True)
+    weight.register_hook(hook)
+    weight.register_hook(lambda _: torch.autograd.Variable._execution_engine.queue_callback(hook))
+    weight.sum().backward()
+    assert answers == [False] * 4
+    assert all(each.is_calling for each in [earlier, *created])
+
+
+def test_a_finalizer_has_no_calling_thread():
+    answers = []
+    call_when_collected(threading.Event(), lambda: answers.append(calling_thread()))
+    gc.collect()
+    assert answers == [None]
+    assert calling_thread() is threading.current_thread()
