@@ -1,19 +1,22 @@
 """The simulated device works like a real one, and each of its checks has a control."""
 
+import contextlib
 import copy
 import io
 import math
 import os
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 import simulated_device
-from simulated_device import hazards, on_host, settings, usage
+from simulated_device import captures, hazards, on_host, settings, usage
 from simulated_devices import needs_simulated_device, on_devices
 
 ALL = ("cuda", "rocm", "xpu", "mps")
@@ -292,6 +295,91 @@ def test_mps_tolerates_one_thread_and_only_blocking_copies_to_it(device):
     assert on_host(values).tolist() == [1] * 4
 
 
+@on_devices(*ALL, is_simulated=True)
+def test_hooks_and_callbacks_run_on_autograds_thread_with_the_callers_state(device):
+    seen = []
+
+    def observe(*_):
+        is_elsewhere = threading.current_thread() is not threading.main_thread()
+        seen.append((is_elsewhere, torch.is_grad_enabled(), torch.is_autocast_enabled("cpu")))
+        weight.detach().sum().item()
+
+    weight = torch.ones(2, device=device, requires_grad=True)
+    weight.register_hook(observe)
+    weight.register_hook(
+        lambda _: torch.autograd.Variable._execution_engine.queue_callback(observe)
+    )
+    loss = weight.sum()
+    costs()
+    with torch.autocast("cpu"):
+        loss.backward()
+    assert seen == [(True, False, True)] * 2
+    assert costs()["synchronizations"] == 2
+
+
+@on_devices("cuda", is_simulated=True)
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_node_has_the_stream_of_its_forward_operation_and_a_callback_the_callers(
+    device, is_nested
+):
+    forward, caller = torch.cuda.Stream(), torch.cuda.Stream()
+    seen = {}
+
+    def observe(name):
+        seen[name] = torch.cuda.current_stream()
+
+    def layer(inputs):
+        outputs = inputs * 2
+        if outputs.requires_grad:
+            outputs.register_hook(lambda _: observe("node"))
+        return outputs
+
+    with forward:
+        weight = torch.ones(2, device=device, requires_grad=True)
+        hidden = checkpoint(layer, weight, use_reentrant=True) if is_nested else layer(weight)
+        loss = hidden.sum()
+    engine = torch.autograd.Variable._execution_engine
+    loss.register_hook(lambda _: engine.queue_callback(lambda: observe("callback")))
+    caller.wait_stream(forward)
+    with caller:
+        loss.backward()
+        assert weight.grad.tolist() == [2, 2]  # which would be a hazard if nothing ordered it
+    assert seen == {"node": forward, "callback": caller}
+
+
+@on_devices("cuda", is_simulated=True)
+@pytest.mark.parametrize(
+    ("mode", "thread_mode", "fails"),
+    [("global", "global", True), ("global", "relaxed", False), ("thread_local", "global", False)],
+)
+def test_a_query_on_another_thread_breaks_a_global_capture(device, mode, thread_mode, fails):
+    event = torch.cuda.current_stream().record_event()
+    outcome = pytest.raises(RuntimeError, match="previous error during capture")
+    with ThreadPoolExecutor(1) as other, outcome if fails else contextlib.nullcontext():
+        other.submit(captures.exchange_thread_mode, thread_mode).result()
+        with torch.cuda.graph(torch.cuda.CUDAGraph(), capture_error_mode=mode):
+            assert torch.cuda.is_current_stream_capturing()
+            assert not other.submit(torch.cuda.is_current_stream_capturing).result()
+            error = other.submit(event.query).exception()
+    assert ("not permitted when stream is capturing" in str(error)) == fails
+    assert take_hazards() == ({"query during a capture"} if fails else set())
+
+
+@on_devices("cuda", is_simulated=True)
+def test_only_complete_events_with_timing_have_an_elapsed_time(device):
+    settings.latency_s = math.inf
+    begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
+    begin.record()
+    torch.ones(1, device=device)
+    end.record()
+    with pytest.raises(RuntimeError, match="must be completed"):
+        begin.elapsed_time(end)
+    end.synchronize()
+    assert begin.elapsed_time(end) >= 0
+    with pytest.raises(ValueError, match="enable_timing"):
+        torch.cuda.Event().elapsed_time(end)
+
+
 @needs_simulated_device
 @pytest.mark.slow
 @pytest.mark.processes
@@ -308,5 +396,5 @@ def test_a_child_process_gets_the_device_and_logs_its_hazards(tmp_path):
 def test_another_version_of_pytorch_is_refused_with_a_reason(monkeypatch):
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(torch, "__version__", "2.6.0")
-    with pytest.raises(RuntimeError, match=r"needs PyTorch 2\.16, not 2\.6\.0"):
+    with pytest.raises(RuntimeError, match=r"needs PyTorch 2\.11 or 2\.16, not 2\.6\.0"):
         simulated_device.install("cuda")

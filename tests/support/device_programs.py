@@ -157,16 +157,12 @@ def captures(mode: str) -> dict:
     stream = torch.cuda.Stream()
     with torch.cuda.stream(stream):
         training = Training(mode=mode)
-        training.optimizer.param_groups[0]["capturable"] = has_gpus(2)
+        training.optimizer.param_groups[0]["capturable"] = True
         training.step(11)  # which PyTorch demands before a capture
-    if has_gpus(2):
-        graph = torch.cuda.CUDAGraph()
-        with torch.cuda.graph(graph, stream=stream):
-            training.step()
-        graph.replay()
-    else:
-        torch.cuda.is_current_stream_capturing = lambda: True
+    graph = torch.cuda.CUDAGraph()
+    with torch.cuda.graph(graph, stream=stream):
         training.step()
+    graph.replay()
     return {"weights": digest(training.module[0].weight)}
 
 
@@ -336,8 +332,6 @@ def sharded(library: str, steps: int = 20) -> dict:
 
 
 def _with_fsdp(module: nn.Module, _: str) -> tuple:
-    # The simulated device cannot resize memory, so the gathered parameters keep theirs.
-    torch.UntypedStorage.resize_ = lambda storage, size: storage
     for each in (*module, module):
         lasgd.fully_shard(each)
     optimizer = torch.optim.AdamW(module.parameters(), 0.005)

@@ -1,6 +1,7 @@
 """Nothing depends on which thread runs a hook or a finalizer."""
 
 import ast
+import contextlib
 import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +11,7 @@ import pytest
 import torch
 
 import lasgd
+from helpers import alone
 from lasgd.system import threads
 from lasgd.system.threads import TrainingThread, call_when_collected, calling_thread
 from simulated_devices import on_devices
@@ -98,6 +100,25 @@ def test_a_backward_pass_neither_is_the_training_thread_nor_becomes_it(device):
     weight.sum().backward()
     assert answers == [False] * 4
     assert all(each.is_calling for each in [earlier, *created])
+
+
+@on_devices("cpu", "cuda", "mps")
+def test_an_optimizer_may_step_within_the_backward_pass_under_attach(device):
+    model = torch.nn.Linear(4, 1, bias=False).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+    def step(_):
+        optimizer.step()
+        optimizer.zero_grad()
+        # On MPS, another thread would wait here for the training thread, which waits for this hook.
+        averaging.runtime.replica.reader.wait_on_host([model.weight], timeout_s=1.0)
+
+    model.weight.register_post_accumulate_grad_hook(step)
+    averaging = alone(model, optimizer)
+    with contextlib.closing(averaging):
+        for _ in range(5):
+            model(torch.ones(1, 4).to(device)).square().sum().backward()
+        assert averaging.runtime.counters.local_steps == 5
 
 
 def test_a_finalizer_has_no_calling_thread():

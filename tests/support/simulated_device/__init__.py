@@ -11,12 +11,13 @@ raises on mixed devices, on conversion to NumPy, when its memory is full and, as
 Unlike a real one, it records what each thread costs, and every access that is not ordered.
 
     state           `settings`, which a test may change at any time: capacity, latency and rounding
-    callers         for which process and thread a call stands
+    callers         for which process and thread a call stands, and the streams of a backward pass
     costs           launches, synchronizations and copied bytes, by thread and by calling line
     hazard_log      what could corrupt data or crash on a real device
     ordering        vector clocks, and the check of accesses to device memory
     host_copies     asynchronous copies from and to the host
     streams         streams and events
+    captures        what the capture of a CUDA graph forbids
     memory          device memory and pinned memory
     launches        how many kernels an operator on lists of tensors takes
     kernels         runs an operator
@@ -26,8 +27,26 @@ Unlike a real one, it records what each thread costs, and every access that is n
     backend         the private interfaces through which PyTorch accepts the device
     installation    `install`, and the same for child processes
 
-It does not simulate time, a second device, Gloo on device tensors, the fragmentation of a caching
-allocator, or the kernels that a real backend lacks.
+As on a GPU, hooks and final callbacks run on autograd's own thread.
+
+It is still easier than a real device in these ways:
+
+- Time: kernels take none, the host never runs ahead, and no queue of launches fills up.
+- Threads: ranks that are threads or greenlets of one process (`callers.act_for`) run their backward
+  passes themselves. Every kernel holds the interpreter's lock.
+- Streams: the nodes of a backward pass are ordered even across streams. Only DDP's gradient
+  accumulators keep the stream of their creation. Creating a stream never returns a pooled one.
+- Graphs: a capture runs its kernels, and a replay none. Other streams cannot join a capture, and
+  events may be recorded in it and read later. Only queries and waits break it, not allocations.
+- NCCL: a collective blocks, and runs on the caller's stream. So a missing `wait`, or two groups
+  that start their collectives in different orders, go unnoticed. It binds no device, and has
+  neither a watchdog nor point-to-point messages. Gloo takes no device tensors.
+- Devices: there is only one, so no thread can have the wrong current device.
+- Memory: there is no fragmentation, cache or context, and pinning never fails or waits. A storage
+  that is resized to nothing, as by FSDP, keeps its values.
+- Kernels: they are the CPU's, so none is missing, nondeterministic or limited to 32-bit indices.
+  There is no TF32, Triton, fused attention or asynchronous error.
+- Processes: a forked child may use the device, and so may a thread while the process exits.
 """
 
 from simulated_device.costs import by_line as costs_by_line

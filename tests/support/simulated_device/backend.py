@@ -1,6 +1,6 @@
 """The private interfaces through which PyTorch accepts a simulated device, also in place of CUDA.
 
-Everything that depends on the binary layout of `TORCH_VERSION` is in this file.
+Everything that depends on the binary layout of `TORCH_VERSIONS` is in this file.
 """
 
 import ctypes
@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-TORCH_VERSION = "2.16"
+TORCH_VERSIONS = ("2.11", "2.16")
 
 _IS_ROCM_BUILD = torch.version.hip is not None  # read before "rocm" is simulated
 _DLPACK_DEVICE_TYPES = {"cuda": 2, "mps": 8, "xpu": 14}
@@ -36,8 +36,9 @@ def unavailable_reason() -> str | None:
     """Returns why the device cannot be installed in this environment, or None if it can."""
     if sys.platform != "linux":
         return "the simulated device needs Linux"
-    if not torch.__version__.startswith(f"{TORCH_VERSION}."):
-        return f"the simulated device needs PyTorch {TORCH_VERSION}, not {torch.__version__}"
+    if not torch.__version__.startswith(tuple(f"{each}." for each in TORCH_VERSIONS)):
+        versions = " or ".join(TORCH_VERSIONS)
+        return f"the simulated device needs PyTorch {versions}, not {torch.__version__}"
     if torch._C._has_xpu or _IS_ROCM_BUILD:
         return "the simulated device needs a build of PyTorch for the CPU or for CUDA"
     return None

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map
 
 from lasgd.network.backend.work import Work, uncompiled
+from simulated_device import captures
 
 BACKEND = "simulated_nccl"
 
@@ -50,7 +51,10 @@ class SimulatedNccl(dist.ProcessGroup):
         return self._run(self._gloo.broadcast, tensors, opts)
 
     def allgather(self, outputs: list, inputs: list[Tensor], opts: Any = None) -> Work:
-        return self._run(self._gloo.allgather, outputs, [each.cpu() for each in inputs])
+        def gather(outputs: list) -> Any:
+            return self._gloo.allgather(outputs, [each.cpu() for each in inputs])
+
+        return self._run(gather, outputs)
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Work:
         def gather(outputs: list[Tensor]) -> Any:
@@ -79,10 +83,11 @@ class SimulatedNccl(dist.ProcessGroup):
         if any(tensor.is_cpu for tensor in tensors):
             raise RuntimeError("No backend type associated with device type cpu")
         self.collectives += 1
-        on_host = tree_map(lambda tensor: tensor.detach().cpu(), outputs)
-        collective(on_host, *arguments).wait()
-        for tensor, result in zip(tensors, tree_leaves(on_host), strict=True):
-            tensor.data.copy_(result)
+        with captures.relaxed():  # NCCL can be captured, although these copies wait
+            on_host = tree_map(lambda tensor: tensor.detach().cpu(), outputs)
+            collective(on_host, *arguments).wait()
+            for tensor, result in zip(tensors, tree_leaves(on_host), strict=True):
+                tensor.data.copy_(result)
         work = Work(lambda: tensors)
         work.run()
         return work

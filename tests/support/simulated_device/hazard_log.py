@@ -41,7 +41,7 @@ def record(kind: str, earlier: str, later: str) -> None:
 
 def note_use() -> None:
     """Notes that the calling thread uses the device. MPS tolerates only one thread."""
-    thread = callers.current_thread()
+    thread = callers.current_thread().origin
     process = thread.process
     with lock:
         if process.first_thread is None:

@@ -7,7 +7,7 @@ from collections import Counter
 
 import torch
 
-from simulated_device import callers, costs, hazard_log, host_copies, ordering
+from simulated_device import callers, captures, costs, hazard_log, host_copies, ordering
 from simulated_device.ordering import Clock, Operation
 from simulated_device.state import lock, settings
 
@@ -26,7 +26,6 @@ class Stream:
             stream.stream_id = len(_streams)
             stream.clock = Counter()
             stream.submitted_s = 0.0
-            stream._outer_streams = {}  # a stack for each thread that is in a `with` block
             _streams.append(stream)
             return stream
 
@@ -67,15 +66,15 @@ class Stream:
         _wait(self.clock)
 
     def is_capturing(self) -> bool:
-        return False
+        return captures.is_capturing(self)
 
     def __enter__(self) -> Stream:
-        self._outer_streams.setdefault(callers.current_thread(), []).append(current_stream())
+        callers.current_thread().outer_streams.append(current_stream())
         set_stream(self)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        set_stream(self._outer_streams[callers.current_thread()].pop())
+        set_stream(callers.current_thread().outer_streams.pop())
 
 
 class Event:
@@ -91,6 +90,7 @@ class Event:
     ) -> None:
         self._clock: Clock = Counter()
         self._recorded_s = 0.0
+        self._has_timing = enable_timing
 
     @property
     def device(self):
@@ -115,6 +115,10 @@ class Event:
 
     def elapsed_time(self, end_event: Event) -> float:
         """Returns the milliseconds between the two calls of `record`."""
+        if not (self._has_timing and end_event._has_timing):
+            raise ValueError("Both events must be created with argument 'enable_timing=True'.")
+        if not (self.query() and end_event.query()):
+            raise RuntimeError("Both events must be completed before calculating elapsed time.")
         return 1000 * (end_event._recorded_s - self._recorded_s)
 
 
@@ -131,7 +135,7 @@ def current_stream(device: object = None) -> Stream:
 
 
 def set_stream(stream: Stream) -> None:
-    callers.current_thread().stream = stream
+    callers.current_thread().set_stream(stream, torch.autograd._get_sequence_nr())
 
 
 def use_stream(stream: Stream | None) -> contextlib.AbstractContextManager[object]:
@@ -154,12 +158,14 @@ def _clock_of_all_streams() -> Clock:
 
 def _wait(clock: Clock) -> None:
     hazard_log.note_use()
+    captures.check_query()
     costs.count("synchronizations", 1, costs.call_site())
     _complete(clock)
 
 
 def _query(clock: Clock, submitted_s: float) -> bool:
     hazard_log.note_use()
+    captures.check_query()
     with lock:
         if settings.now_s() - submitted_s >= settings.latency_s:
             _complete(clock)

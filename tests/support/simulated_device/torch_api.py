@@ -10,13 +10,14 @@ import contextlib
 import functools
 import types
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage
+from torch.nn.parallel.distributed import DistributedDataParallel
 
-from simulated_device import hazard_log, memory, streams
+from simulated_device import callers, captures, hazard_log, memory, streams
 from simulated_device.kernels import generator
 from simulated_device.memory import usage
 from simulated_device.state import settings
@@ -100,8 +101,15 @@ def _patch_storages() -> None:
     def to(storage: UntypedStorage, *, device: Any, non_blocking: bool = False) -> UntypedStorage:
         return as_tensor(storage).to(device, non_blocking=non_blocking).untyped_storage()
 
+    resize = UntypedStorage.resize_
+
+    def resize_on_host(storage: UntypedStorage, size: int) -> UntypedStorage:
+        """Device memory cannot be resized, so the parameters that FSDP has gathered keep theirs."""
+        return resize(storage, size) if storage.device.type == "cpu" else storage
+
     _replace(
         UntypedStorage,
+        resize_=resize_on_host,
         clone=lambda storage: as_tensor(storage).clone().untyped_storage(),
         to=to,
         mps=lambda storage: to(storage, device="mps"),
@@ -109,14 +117,27 @@ def _patch_storages() -> None:
 
 
 def _patch_backward() -> None:
-    """Runs the backward pass on the calling thread, and so on that thread's stream."""
     run_backward = torch.autograd._engine_run_backward
+    create_reducer = DistributedDataParallel._ddp_init_helper
 
-    def run_on_this_thread(*args: Any, **kwargs: Any) -> Any:
-        with torch.autograd.set_multithreading_enabled(False):
+    def run_with_streams(*args: Any, **kwargs: Any) -> Any:
+        if callers.current_thread().process is callers.real_process:
+            context = callers.BackwardPass(streams.current_stream()).running()
+        else:
+            # Ranks in one process would share autograd's thread, and wait for each other on it.
+            context = torch.autograd.set_multithreading_enabled(False)
+        with context:
             return run_backward(*args, **kwargs)
 
-    torch.autograd._engine_run_backward = run_on_this_thread
+    def create_reducer_on_stream(wrapper: Any, parameters: Any, *args: Any, **kwargs: Any) -> None:
+        """The reducer keeps the gradient accumulators, and so they keep the current stream."""
+        create_reducer(wrapper, parameters, *args, **kwargs)
+        for parameter in parameters:
+            accumulator = torch.autograd.graph.get_gradient_edge(parameter).node
+            accumulator.metadata.setdefault(callers.NODE_STREAM, streams.current_stream())
+
+    torch.autograd._engine_run_backward = run_with_streams
+    DistributedDataParallel._ddp_init_helper = create_reducer_on_stream
 
 
 def _patch_accelerator() -> None:
@@ -147,7 +168,7 @@ class _MpsEvent:
 
     def __init__(self, enable_timing: bool = False) -> None:
         hazard_log.note_use()
-        self._event = streams.Event()
+        self._event = streams.Event(enable_timing=enable_timing)
         self.query = self._event.query
         self.synchronize = self._event.synchronize
 
@@ -193,6 +214,37 @@ class _DeviceContext(contextlib.nullcontext):
     """`torch.cuda.device`, which has nothing to select."""
 
 
+class _Graph:
+    """`torch.cuda.CUDAGraph`. Its kernels run once, during the capture, and not at a replay."""
+
+    def capture_begin(self, pool: object = None, capture_error_mode: str = "global") -> None:
+        stream = streams.current_stream()
+        if stream is streams.default_stream():
+            raise RuntimeError("CUDA graphs must be captured on a non-default stream.")
+        self._capture = captures.begin(stream, capture_error_mode)
+
+    def capture_end(self) -> None:
+        captures.end(self._capture)
+
+    def replay(self) -> None:
+        streams.current_stream().wait_stream(self._capture.stream)
+
+
+@contextlib.contextmanager
+def _capturing(
+    graph: _Graph, pool: object = None, stream: Any = None, capture_error_mode: str = "global"
+) -> Iterator[None]:
+    """`torch.cuda.graph`."""
+    torch.cuda.synchronize()
+    torch.cuda.empty_cache()
+    with stream or streams.Stream():
+        graph.capture_begin(pool, capture_error_mode)
+        try:
+            yield
+        finally:
+            graph.capture_end()
+
+
 def _patch_cuda_or_xpu() -> None:
     identifier = uuid.uuid4()
 
@@ -213,7 +265,7 @@ def _patch_cuda_or_xpu() -> None:
         is_available=_returning(True),
         is_initialized=lambda: usage.peak_bytes > 0,
         is_bf16_supported=_returning(True),
-        is_current_stream_capturing=_returning(False),
+        is_current_stream_capturing=lambda: streams.current_stream().is_capturing(),
         device_count=_returning(1),
         current_device=_returning(0),
         set_device=_set_device,
@@ -242,4 +294,4 @@ def _patch_cuda_or_xpu() -> None:
         set_rng_state_all=lambda states: generator.set_state(states[0]),
     )
     if settings.device.type == "cuda":
-        module.default_stream = streams.default_stream
+        _replace(module, default_stream=streams.default_stream, CUDAGraph=_Graph, graph=_capturing)
