@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from function_runs import SLOW, Rank, run_program
+from function_runs import SLOW, Rank, on_simulated_cuda, run_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
 needs_deepspeed = pytest.mark.skipif(
@@ -43,7 +43,7 @@ def common(ranks: list[Rank], key: str):
         ((0, 1, 2), {"LASGD_WIRE": "fp32"}),
         (ONE_EACH, {"LASGD_WIRE": "int8", "BF16": "1"}),
         pytest.param(ONE_EACH, {"LASGD_WIRE": "sparse"}, marks=smoke),
-        pytest.param((0, 0, 1), {}, marks=smoke),
+        on_simulated_cuda((0, 0, 1)),
         (TWO_EACH, {"WRAPPER": "fsdp"}),
         pytest.param(ONE_EACH, {"WRAPPER": "zero1"}, marks=needs_deepspeed),
         pytest.param(TWO_EACH, {"WRAPPER": "zero2", "BF16": "1"}, marks=needs_deepspeed),
@@ -116,6 +116,7 @@ def test_the_mean_does_not_move_between_two_pauses_without_a_step(run, machines,
     [
         (ONE_EACH, {"IS_INNER": "1"}),
         pytest.param((0, 0, 1), {}, marks=smoke),
+        on_simulated_cuda(ONE_EACH, WRAPPER="fsdp"),
         (TWO_EACH, {"WRAPPER": "fsdp"}),
         pytest.param(TWO_EACH, {"WRAPPER": "zero2"}, marks=needs_deepspeed),
         pytest.param(ONE_EACH, {"WRAPPER": "zero3"}, marks=needs_deepspeed),
@@ -193,7 +194,7 @@ def test_a_pause_keeps_a_load_into_weights_that_are_clamped_in_every_step(run):
 @pytest.mark.parametrize(
     ("machines", "variables"),
     [
-        pytest.param((0, 0, 1), {}, marks=smoke),
+        on_simulated_cuda((0, 0, 1)),
         (ONE_EACH, {"LASGD_WIRE": "sparse"}),
         (TWO_EACH, {"WRAPPER": "fsdp"}),
     ],

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from function_runs import MODERATE, SLOW, Rank, run_program
+from function_runs import MODERATE, SLOW, Rank, on_simulated_cuda, run_program
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux, pytest.mark.slow, pytest.mark.timeout(900)]
 needs_deepspeed = pytest.mark.skipif(
@@ -199,7 +199,7 @@ def test_clipping_returns_a_norm_of_the_plain_size(run, variables):
 @pytest.mark.parametrize(
     ("machines", "variables"),
     [
-        pytest.param((0, 0, 1), {}, marks=smoke),
+        on_simulated_cuda((0, 0, 1)),
         (ONE_EACH, {"IN_TWO_CALLS": "1"}),
         (ONE_EACH, {"HAS_SCALER": "1"}),
         ((0, 0, 1, 1), {"IS_SHARDED": "1"}),

@@ -3,7 +3,7 @@
 With LINK_BYTES_PER_S, lasgd believes that it has measured this link, and that exact passes wait for
 it. The kernel limits the rounds to it, whereas exact steps keep the speed of loopback. The choice
 sees simulated iterations, so only its estimate at the first pass depends on the machine's load.
-Each rank prints a line of JSON.
+Each rank prints a line of JSON. DEVICE is where `batch` and `mlp` put their tensors.
 """
 
 import copy
@@ -38,17 +38,19 @@ RANK = int(os.environ["RANK"])
 STEP_S = float(os.environ.get("STEP_S", 0.01))
 AVERAGING_S = float(os.environ.get("AVERAGING_S", 0))  # what it adds to a simulated step
 CENTERS = torch.randn(60, 24, generator=torch.Generator().manual_seed(7))
+DEVICE = os.environ.get("DEVICE", "cpu")
 OWN = torch.Generator().manual_seed(100 + RANK)
 
 
 def batch(size=48, generator=OWN):
     clusters = torch.randint(len(CENTERS), (size,), generator=generator)
-    return CENTERS[clusters] + 1.2 * torch.randn(size, 24, generator=generator), clusters % 6
+    inputs = CENTERS[clusters] + 1.2 * torch.randn(size, 24, generator=generator)
+    return inputs.to(DEVICE), (clusters % 6).to(DEVICE)
 
 
 def mlp(outputs=6, width=96):
     layers = [nn.Linear(24, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU()]
-    return nn.Sequential(*layers, nn.Linear(width, outputs))
+    return nn.Sequential(*layers, nn.Linear(width, outputs)).to(DEVICE)
 
 
 class Training:
@@ -772,8 +774,9 @@ def main(program):
     if os.environ.get("LINK_BYTES_PER_S", "real") != "real":
         Handshake.wait_cost = lambda handshake: link_cost()
         IterationTimer.end_iteration = end_simulated_iteration
+    backend = "gloo" if DEVICE == "cpu" else "nccl"
     dist.init_process_group(
-        "gloo", os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
+        backend, os.environ["INIT_METHOD"], rank=RANK, world_size=int(os.environ["WORLD_SIZE"])
     )
     torch.manual_seed(0)
     print(f"RESULT {json.dumps(program())}", flush=True)

@@ -295,6 +295,7 @@ def masks_and_clamps():
     program = Program()
     masked, clamped = (local_tensor(program.module[index].weight.data) for index in (0, 2))
     mask = torch.rand(masked.shape, generator=torch.Generator().manual_seed(0)) < 0.5
+    mask = mask.to(masked.device)
 
     def constrain():
         masked.mul_(mask)
