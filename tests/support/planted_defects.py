@@ -7,6 +7,7 @@ import os
 import pkgutil
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -61,6 +62,17 @@ def ignore_overflow(original: Callable) -> Callable:
     return wait_overflow_shared
 
 
+class CreatingThread:
+    """Takes the thread that creates it for the training thread, even in a gradient hook."""
+
+    def __init__(self) -> None:
+        self._thread = threading.get_ident()
+
+    @property
+    def is_calling(self) -> bool:
+        return threading.get_ident() == self._thread
+
+
 def abort_at_exit(original: Callable) -> Callable:
     atexit.register(os.abort)
     return original
@@ -100,6 +112,12 @@ DEFECTS = {
         "lasgd.averaging.update_rule.latest_mean.LatestMean.add_momentum",
         disturb_the_mean,
         r"FAILED on rank 1 \(equal means in fp32 rounds\): the mean of round \d+ differs",
+    ),
+    "pauses that belong to autograd's thread": Defect(
+        "lasgd.ddp.pauses.pausing.Looks",
+        lambda original: lambda models, pauser, _: original(models, pauser, CreatingThread()),
+        r"FAILED on ranks 0, 1 \(equal means in fp32 rounds\): the ranks have different models",
+        needs_device=True,
     ),
     "an overflow that is not shared": Defect(
         "lasgd.ddp.wrappers.gradient_hooks.DdpReduction._wait_overflow_shared",

@@ -216,7 +216,7 @@ class Checks:
         return Training(self._device, PARAMETERS, wrap, dtype)
 
     def _train(self, training: Training, is_on_host: bool | None = None) -> None:
-        """Checks that the loss falls, and that all machines have the same mean in every round."""
+        """Checks that the loss falls, and that all ranks have the same means and the same model."""
         first_loss = training.evaluate()
         training.step()
         averager = _averager()
@@ -250,6 +250,7 @@ class Checks:
             _expect(is_equal, f"the mean of round {number + 1} differs from that of rank 0")
         _expect(not reasons, f"this rank {min(reasons, default='')}")
         loss = training.evaluate()
+        _expect(_have_one_model(training), "the ranks have different models after a pause")
         has_learned = loss < MAX_LOSS_RATIO * first_loss  # false for NaN
         _expect(has_learned, f"the loss has gone from {first_loss:.3g} to {loss:.3g}")
         is_misplaced = averager.is_member and is_on_host not in (None, replica.fences.is_on_host)
@@ -286,6 +287,11 @@ def observe_rounds(observe: Callable[[], None]) -> None:
 
 def _gathered(value: Any, schema: Any = None) -> list[Any]:
     return current_coordinator().cluster.wait_gathered("a check", value, schema or type(value))
+
+
+def _have_one_model(training: Training) -> bool:
+    weights = nn.utils.parameters_to_vector(training.network.parameters())
+    return len(set(_gathered(_checksum(weights.float())))) == 1
 
 
 def _checksum(values: Tensor) -> int:
