@@ -33,7 +33,8 @@ It is still easier than a real device in these ways:
 
 - Time: kernels take none, the host never runs ahead, and no queue of launches fills up.
 - Threads: ranks that are threads or greenlets of one process (`callers.act_for`) run their backward
-  passes themselves. Every kernel holds the interpreter's lock.
+  passes themselves. Backward passes that overlap in time share the streams of the latest. Every
+  kernel needs the interpreter's lock.
 - Streams: the nodes of a backward pass are ordered even across streams. Only DDP's gradient
   accumulators keep the stream of their creation. Creating a stream never returns a pooled one.
 - Graphs: a capture runs its kernels, and a replay none. Other streams cannot join a capture, and

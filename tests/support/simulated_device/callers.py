@@ -24,7 +24,6 @@ from simulated_device.state import lock
 
 NODE_STREAM = "simulated stream"
 """The key in the metadata of a gradient accumulator for the stream on which it was created."""
-_PASS = "simulated backward pass"
 
 
 @dataclass(eq=False)
@@ -87,17 +86,12 @@ class BackwardPass:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        outer = _stashed_pass()
-        torch._C._stash_obj_in_tls(_PASS, self)
+        _passes.append(self)
         try:
             yield
         finally:
+            _passes.remove(self)
             self.follow(None)
-            # A thread that ends with an object there may deadlock. PyTorch 2.11 cannot remove it.
-            if outer is None and hasattr(torch._C, "_remove_obj_from_tls"):
-                torch._C._remove_obj_from_tls(_PASS)
-            else:
-                torch._C._stash_obj_in_tls(_PASS, outer)
 
     def follow(self, node: Any) -> None:
         """Switches to the stream of the node that is running, or of none."""
@@ -121,6 +115,7 @@ class BackwardPass:
 
 
 real_process = Process()
+_passes: list[BackwardPass] = []  # that are running, the innermost last
 _current: ContextVar[Thread] = ContextVar("thread")
 
 
@@ -146,15 +141,9 @@ def act_for(process: Process) -> None:
     _current.set(Thread(process))
 
 
-def _stashed_pass() -> BackwardPass | None:
-    return torch._C._get_obj_in_tls(_PASS) if torch._C._is_key_in_tls(_PASS) else None
-
-
 def _running_pass() -> BackwardPass | None:
     """Returns the pass for which this is autograd's thread. The caller runs the CPU's nodes."""
-    if torch._C._current_graph_task_id() == -1:
+    if torch._C._current_graph_task_id() == -1 or not _passes:
         return None
-    backward = _stashed_pass()
-    if backward is None or backward.waiting.ident == threading.get_ident():
-        return None
-    return backward
+    is_pythons = not isinstance(threading.current_thread(), threading._DummyThread)
+    return None if is_pythons else _passes[-1]
