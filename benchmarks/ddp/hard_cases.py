@@ -2,8 +2,9 @@
 
 Each argument is a program, optionally with variables, as in control.py,SGD=1. It runs on two
 hosts, or on HOSTS, and must print lines that begin with FINAL, and whose first number is a held-out
-loss. MBIT is another link, RANKS the ranks of each host, and METHOD=run uses `lasgd run`. Needs
-root. Programs of the same kinds are in tests/support/ddp_programs.py and plain_value_programs.py.
+loss. MBIT is another link, RANKS the ranks of each host, and METHOD=run uses `lasgd run`.
+BACKWARD=thread runs the backward passes on another thread, as on a GPU. Needs root.
+Programs of the same kinds are in tests/support/ddp_programs.py and plain_value_programs.py.
 """
 
 import functools
@@ -15,7 +16,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from ddp.hosts import UNLIMITED, Outcome, run_on_hosts
+from ddp.hosts import PROGRAMS, UNLIMITED, Outcome, run_on_hosts
 from lasgd.lab.emulation.cluster.spec import Link
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
@@ -43,6 +44,8 @@ def run(program: str, method: str, link: Link, variables: dict[str, str]) -> Out
     layout = int(variables.get("HOSTS", 2)), int(variables.get("RANKS", 1))
     with tempfile.TemporaryDirectory() as folder:
         command = [Path(program).resolve()]
+        if variables.get("BACKWARD") == "thread":
+            command.insert(0, PROGRAMS / "backward_thread.py")
         start = {"uses_torchrun": layout[1] > 1, "is_warm": True}
         return run_on_hosts(method, command, Path(folder), link, layout, variables, **start)
 
