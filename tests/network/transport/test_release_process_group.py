@@ -1,10 +1,12 @@
 """A process group is let go of while a collective is on its way: the process must go on."""
 
+import threading
+from unittest.mock import Mock
+
 import pytest
 
+from lasgd.network.transport.gloo_process_group import release_process_group
 from training_runs import Command, running
-
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 # Rank 1 never takes part, so the collective ends by its time-out of four seconds, on Gloo's thread,
 # after the group was let go of.
@@ -44,7 +46,17 @@ print("it goes on")
 """
 
 
+@pytest.mark.slow
+@pytest.mark.processes
 def test_the_interpreter_goes_on_while_a_group_ends_whose_collective_is_on_its_way(tmp_path):
     with running(Command(command=("-c", SCRIPT), cwd=tmp_path)) as script:
         assert script.wait() == 0, script.err
         assert "it goes on" in script.out
+
+
+def test_a_group_is_released_although_an_exit_handler_may_start_no_thread(monkeypatch):
+    refusal = RuntimeError("can't create new thread at interpreter shutdown")
+    monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=refusal))
+    group = Mock()
+    release_process_group([group])
+    group.abort.assert_called_once_with()

@@ -222,7 +222,11 @@ def release_process_group(references: list[Any]) -> None:
         references.pop().abort()
 
     thread = threading.Thread(target=release, name="lasgd-release-group", daemon=True)
-    thread.start()
+    try:
+        thread.start()
+    except RuntimeError:  # before 3.12.3, Python starts no thread in an exit handler
+        release()
+        return
     thread.join(CLOSE_TIMEOUT_S)
     if thread.is_alive():
         atexit.register(thread.join, EXIT_TIMEOUT_S)
