@@ -77,10 +77,8 @@ def eager_nccl(monkeypatch):
     connected = []
 
     def create(store, rank, size, options, device_id=None):
-        backend = dist.ProcessGroupGloo(store, rank, size)
-        backend.bound_device_id = device_id or gpu(rank)
-        connected.append(backend.bound_device_id)
-        return backend
+        connected.append(device_id or gpu(rank))
+        return dist.ProcessGroupGloo(store, rank, size)
 
     create.Options = Options
     pretend_gpus(monkeypatch)
@@ -127,7 +125,7 @@ def test_nccl_connects_on_the_programs_device_or_else_on_that_of_the_local_rank(
 ):
     group = new_group(tmp_path, **arguments)
     assert eager_nccl == [expected]
-    assert group._get_backend(CUDA).bound_device_id == expected
+    assert group.bound_device_id == expected  # PyTorch binds the backend to it again
 
 
 def test_ranks_that_see_one_gpu_connect_on_it(eager_nccl, monkeypatch, tmp_path):
