@@ -20,6 +20,12 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
+          python-version: |
+            3.12
+            3.15
+      # The last one becomes `python3`.
+      - uses: actions/setup-python@v6
+        with:
           python-version-file: .python-version
       # The CUDA build of PyTorch and its libraries are large.
       - name: Free disk space
@@ -28,28 +34,19 @@ jobs:
       - name: Run the fast tests, the smoke tests and the checks
         run: sudo env "PATH=$PATH" .ci/run
 
-  # The oldest PyTorch that pyproject.toml allows, and the newest release.
-  other-pytorch:
-    strategy:
-      fail-fast: false
-      matrix:
-        torch: ["torch==2.10.*", "torch"]
+  # `.ci/run` has time for only a part of the library's fast tests on the newest Python.
+  newest-python:
     runs-on: ubuntu-latest
     timeout-minutes: 45
-    env:
-      OMP_NUM_THREADS: "1"
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version-file: .python-version
-      - run: python -m pip install "${{ matrix.torch }}" -e ".[test]"
-      - name: Run the fast tests of the library and the DDP class
-        run: >
-          python -m pytest -n 3 --dist worksteal -m "not slow"
-          tests/{algorithms,averaging,ddp,elastic,network,records}
+          python-version: "3.15"
+      - name: Run programs with the wheel, and the library's fast tests
+        run: .ci/try_wheel newest
 
   other-systems:
     strategy:
