@@ -373,6 +373,11 @@ class Numbers(torch.utils.data.Dataset):
         return batch(index, 1)
 
 
+# These tests fork beside threads on purpose. Python warns of that.
+FORKS = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+
+
+@FORKS
 @pytest.mark.posix
 def test_loader_workers_forked_after_the_thread_has_started_neither_hang_nor_step():
     model = small_model()
@@ -400,6 +405,7 @@ def _step_in_child(averaging, model, optimizer, answers):
     answers.put((averaging.runtime.counters.local_steps, averaging.runtime.lifecycle.phase.value))
 
 
+@FORKS
 @pytest.mark.posix
 def test_a_forked_child_that_steps_counts_nothing_and_closes_nothing():
     context = multiprocessing.get_context("fork")
