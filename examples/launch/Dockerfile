@@ -1,5 +1,7 @@
 # An image of your program, whose arguments are those of `lasgd run`. See docs/how-to/clusters.md.
-FROM python:3.14
+# Any image with Python 3.12 or later will do. If it has PyTorch 2.10 or later, lasgd keeps that.
+ARG BASE_IMAGE=python:3.13
+FROM ${BASE_IMAGE}
 WORKDIR /app
 
 COPY requirements.txt lasgd-*.whl ./

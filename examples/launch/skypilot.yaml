@@ -18,7 +18,7 @@ secrets:
 
 setup: |
   export PATH="$PATH:$HOME/.local/bin" # SkyPilot installs uv there
-  uv venv --allow-existing --python 3.14 ~/train-env
+  uv venv --allow-existing --python 3.13 ~/train-env # lasgd needs 3.12 or later
   uv pip install --python ~/train-env -r requirements.txt ./lasgd-*.whl
 
 run: |
