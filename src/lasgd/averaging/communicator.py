@@ -49,6 +49,7 @@ from lasgd.averaging.placement import Placement
 from lasgd.averaging.reducer import Reducer
 from lasgd.averaging.timetable import Timetable
 from lasgd.errors import DivergenceError, InternalError, PeerError
+from lasgd.system import graph_captures
 from lasgd.system.timeouts import MAX_TIMEOUT_S
 
 COMPUTATION_TIMEOUT_S = 600.0
@@ -215,7 +216,8 @@ class BackgroundThread:
 
     def _run_guarded(self) -> None:
         try:
-            self._run()
+            with graph_captures.ignoring_other_threads():
+                self._run()
         except BaseException as error:
             self._lifecycle.fail(error, f"the {self._name}")
         finally:

@@ -23,7 +23,7 @@ import torch.cuda.nccl
 from torch import Tensor
 
 from lasgd.errors import ConfigurationError, format_bytes, unknown_name_error
-from lasgd.system import pinned_memory
+from lasgd.system import graph_captures, pinned_memory
 
 INTERCHANGEABLE_DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The dtypes in which the same tensor of a model may differ between ranks. All of them are averaged
@@ -280,6 +280,7 @@ def use_stream(device: torch.device, stream: Any) -> Any:
     """
     with contextlib.ExitStack() as stack:
         if stream is not None:
+            stack.enter_context(graph_captures.ignoring_other_threads())
             stack.enter_context(_module(device).device(device))
             stack.enter_context(_module(device).stream(stream))
         yield
@@ -305,8 +306,9 @@ def is_capturing(device: torch.device) -> bool:
 
 def wait_event(event: Any) -> None:
     """Blocks the calling thread until `event` is complete."""
-    if not event.query():
-        event.synchronize()
+    with graph_captures.ignoring_other_threads():
+        if not event.query():
+            event.synchronize()
 
 
 def wait_device(device: torch.device) -> None:

@@ -214,6 +214,18 @@ class _DeviceContext(contextlib.nullcontext):
     """`torch.cuda.device`, which has nothing to select."""
 
 
+class _Driver:
+    """The library of CUDA or ROCm, as ctypes shows it."""
+
+    @staticmethod
+    def cuThreadExchangeStreamCaptureMode(mode: Any) -> int:
+        previous = captures.exchange_thread_mode(captures.MODES[mode[0]])
+        mode[0] = captures.MODES.index(previous)
+        return 0
+
+    hipThreadExchangeStreamCaptureMode = cuThreadExchangeStreamCaptureMode
+
+
 class _Graph:
     """`torch.cuda.CUDAGraph`. Its kernels run once, during the capture, and not at a replay."""
 
@@ -295,3 +307,4 @@ def _patch_cuda_or_xpu() -> None:
     )
     if settings.device.type == "cuda":
         _replace(module, default_stream=streams.default_stream, CUDAGraph=_Graph, graph=_capturing)
+        _replace(module._utils, _get_gpu_runtime_library=_returning(_Driver))

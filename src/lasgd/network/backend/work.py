@@ -15,6 +15,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from lasgd.system import graph_captures
+
 
 def uncompiled[T](cls: type[T]) -> type[T]:
     """Keeps torch.compile from tracing the methods of a class.
@@ -124,7 +126,8 @@ class WorkQueue:
 
     def _run(self) -> None:
         while True:
-            self._pending[0].run()
+            with graph_captures.ignoring_other_threads():
+                self._pending[0].run()
             with self._lock:
                 self._pending.popleft()
                 if not self._pending:

@@ -1,0 +1,44 @@
+"""Lets a background thread use a GPU while the program captures a CUDA graph.
+
+A capture in the default mode forbids all threads to query an event, wait for a stream or allocate,
+and fails if one does. CUDA lets each thread exempt itself from the captures of the others. That is
+safe for lasgd's threads, because they never use a stream that is being captured.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+import torch.cuda._utils
+
+THREAD_LOCAL_MODE = 1
+"""`cudaStreamCaptureModeThreadLocal`, which has the same value in ROCm."""
+
+
+@contextlib.contextmanager
+def ignoring_other_threads() -> Iterator[None]:
+    """Exempts the calling thread from the captures of other threads, within a `with` block."""
+    if not torch.cuda.is_initialized():
+        yield
+        return
+    exchange = _load_exchange()
+    mode = ctypes.pointer(ctypes.c_int(THREAD_LOCAL_MODE))
+    exchange(mode)  # which leaves the previous mode in its argument
+    try:
+        yield
+    finally:
+        exchange(mode)
+
+
+@functools.cache
+def _load_exchange() -> Callable[[Any], int]:
+    # PyTorch has no binding for this function.
+    library = torch.cuda._utils._get_gpu_runtime_library()
+    if torch.version.hip:
+        return library.hipThreadExchangeStreamCaptureMode
+    return library.cuThreadExchangeStreamCaptureMode
