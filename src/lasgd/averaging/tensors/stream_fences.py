@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -115,13 +116,18 @@ class _EventFences(StreamFences):
         return devices.use_stream(self.device, self._training_stream)
 
     def after_training(self) -> None:
-        self._training_event.record(devices.current_stream(self.device))
+        self._record_training(self._training_event)
 
     def before_training_access(self) -> None:
         devices.current_stream(self.device).wait_event(self._communicator_access_event)
 
     def after_training_access(self) -> None:
-        self._training_access_event.record(devices.current_stream(self.device))
+        self._record_training(self._training_access_event)
+
+    def _record_training(self, event: Any) -> None:
+        # The fences may have been created in a hook, whose stream is not that of the loop.
+        self._training_stream = devices.current_stream(self.device)
+        event.record(self._training_stream)
 
     def before_communicator_access(self) -> None:
         # The host must wait in any case, for the results of the write detector.
