@@ -8,6 +8,9 @@ BIN := .venv/bin
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 # The tests start Python many times, so bytecode caching is always enabled.
 PYTEST := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python -m pytest
+OWN_PYTHON := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 PYTHONPATH="$(CURDIR)/src$${PYTHONPATH:+:$$PYTHONPATH}" $(PYTHON)
+GPU_JOBS ?= 6
+GPU_TESTS ?= tests/gpu $(shell grep -rlE '^ *@(also_)?on_devices' tests --include 'test_*.py')
 WINE := PYTHONDONTWRITEBYTECODE= OMP_NUM_THREADS=1 $(BIN)/python tests/support/wine.py
 WINE_PYTEST := $(WINE) python -m pytest -n 2 --dist worksteal
 # The part of `make test-wine` that `make test-all` runs. Of the library it leaves out whole runs, which are slow there,
@@ -19,7 +22,7 @@ WINE_TESTS := tests/endtoend/test_windows_and_macos.py \
 	$(addprefix tests/,algorithms network records system $(WINE_AVERAGING) $(WINE_ELASTIC)) \
 	--deselect tests/network/transport/test_contract.py::TestZmqRelayed
 
-.PHONY: install windows train compare test test-smoke test-all test-gpu test-wine check docs wheel
+.PHONY: install windows train compare test test-smoke test-all test-gpu benchmark-gpu test-wine check docs wheel
 
 install: .venv/installed-dev
 
@@ -47,9 +50,15 @@ test-all: test install .venv/vision windows  ## also frameworks, network namespa
 	$(PYTEST) tests/lab/recipe/test_model_libraries.py -k "timm or torchvision or reproduces_the_run"
 	@$(WINE_PYTEST) -m "not slow or windows" $(WINE_TESTS)
 
-# Pytest fails if it selects no test, so this cannot pass without a GPU.
-test-gpu: install  ## the tests that take a real GPU in place of the simulated device
-	@$(PYTEST) -m gpu
+# These two take the PyTorch that $(PYTHON) has, and download nothing. The two timeouts add up to less than eight minutes.
+test-gpu:  ## programs on emulated hosts with NCCL, and the tests that take a GPU in place of the simulated device
+	@$(OWN_PYTHON) benchmarks/gpu/card.py
+	@mkdir -p runs
+	@$(OWN_PYTHON) -m pytest -m gpu -n $(GPU_JOBS) --dist load --maxschedchunk 1 --session-timeout 300 --timeout 160 \
+	--outcomes runs/test-gpu.txt $(GPU_TESTS) $(ARGS)
+
+benchmark-gpu:  ## the time and the worth of a step on one GPU; ARGS=--quick rehearses it on the simulated device
+	@$(OWN_PYTHON) benchmarks/gpu/steps.py --out runs/benchmark-gpu.json $(ARGS)
 
 test-wine: windows  ## the tests of `make test` and those marked `windows`, with Windows' Python
 	@$(WINE_PYTEST) -m "not slow or windows"

@@ -62,6 +62,31 @@ def pytest_pycollect_makemodule(
     return None
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--outcomes", type=Path, help="a file that gets each outcome as it occurs")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    path = config.getoption("--outcomes")
+    if path and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(_OutcomeLog(path))
+
+
+class _OutcomeLog:
+    """Pytest explains failures only at its end, which a run on a rented machine may not reach."""
+
+    def __init__(self, path: Path):
+        self._path = path
+        path.write_text("")
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.when == "call" or not report.passed:
+            with self._path.open("a", encoding="utf-8") as file:
+                print(f"{report.outcome} {report.nodeid} in {report.duration:.0f} s", file=file)
+                if not report.passed:
+                    print(report.longreprtext, file=file)
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Skips a test on the operating systems that its marks exclude."""
     if item.get_closest_marker("linux") and sys.platform != "linux":
@@ -161,6 +186,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     end is short, so that all workers have something to do until then.
     """
     items[:] = filter(_is_wanted_on_its_device, items)
+    if config.getoption("markexpr") == "gpu":  # whose order is that of their importance
+        return
     workers = getattr(config, "workerinput", {}).get("workercount", 1)
     files = [list(tests) for _, tests in groupby(items, lambda item: item.path)]
     is_long = [any(test.get_closest_marker("processes") for test in tests) for tests in files]

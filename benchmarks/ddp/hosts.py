@@ -21,6 +21,7 @@ PROGRAMS = Path(__file__).resolve().parent / "programs"
 UNLIMITED = Link(12.5e9, 12.5e9)
 """100 Gbit/s, which is more than these hosts can send."""
 TIMEOUT_S = 3600.0
+AFTER_FAILURE_S = 10.0
 PORT = 29600
 SECRET = {"LASGD_SECRET": os.urandom(16).hex()}
 _FIREWALL = """table ip firewall {
@@ -35,15 +36,17 @@ class Outcome:
     """The output and the exit code of each host, and the duration of the whole command."""
 
     logs: list[str]
-    exit_codes: list[int]
+    exit_codes: list[int | None]
+    """None for a host that has not ended in time."""
     command_s: float
     begun_at_s: float
     """The `time.time()` at which the commands were started."""
 
     def check(self) -> None:
         """Raises RuntimeError if a host has failed."""
-        if any(self.exit_codes):
-            raise RuntimeError("\n".join(log[-3000:] for log in self.logs))
+        if any(code != 0 for code in self.exit_codes):
+            logs = "\n".join(log[-6000:] for log in self.logs)
+            raise RuntimeError(f"the hosts have ended with {self.exit_codes}\n{logs}")
 
     def timing(self) -> dict:
         """Returns what programs/timed.py and lasgd have printed. Raises if a host has failed."""
@@ -95,6 +98,7 @@ def run_on_hosts(
     launcher_options: Sequence[str] = (),
     python: str = sys.executable,
     has_nat: bool = True,
+    timeout_s: float = TIMEOUT_S,
 ) -> Outcome:
     """Runs `command` through programs/timed.py. `layout` has the hosts and the ranks of each.
 
@@ -137,7 +141,25 @@ def run_on_hosts(
                 )
                 cleanup.callback(process.terminate)
             processes.append(process)
-        exit_codes = [process.wait(TIMEOUT_S) for process in processes]
+        if is_warm:
+            exit_codes = _wait_warm(processes, timeout_s)
+        else:
+            exit_codes = [process.wait(timeout_s) for process in processes]
         command_s = time.time() - begin_s
     logs = [(each / "log").read_text() for each in folders]
     return Outcome(logs, exit_codes, command_s, begin_s)
+
+
+def _wait_warm(processes: Sequence[warm_python.Python], timeout_s: float) -> list[int | None]:
+    """Returns the exit codes. A host that takes too long, as after a failure, logs its stacks."""
+    deadline_s = time.monotonic() + timeout_s
+    while True:
+        exit_codes = [process.wait(0.05) for process in processes]
+        if any(exit_codes):  # NCCL would wait for the failed rank for many minutes
+            deadline_s = min(deadline_s, time.monotonic() + AFTER_FAILURE_S)
+        if None not in exit_codes or time.monotonic() > deadline_s:
+            break
+    for process, code in zip(processes, exit_codes, strict=True):
+        if code is None:
+            process.print_stacks()
+    return exit_codes

@@ -10,7 +10,6 @@ NAMES = [
     "lasgd.network.messaging.authentication",
     "torch._dynamo",
     "torch.distributed.fsdp",
-    "torch.profiler._cupti_monitor",
     "numpy.ma",
     "PIL.Image",
     "PIL.JpegImagePlugin",

@@ -32,6 +32,8 @@ EXACT_STEPS = 2
 
 method, _, setting = sys.argv.pop(1).partition(":")
 padding_s = float(os.environ.get("PADDING_S", 0))
+# NCCL refuses two ranks on one GPU unless they seem to be on two hosts. It then uses sockets.
+os.environ["NCCL_HOSTID"] = f"rank-{os.environ.get('RANK')}"
 if "TORCH_SEED" in os.environ:
     torch.manual_seed(1000 * int(os.environ["TORCH_SEED"]) + int(os.environ.get("RANK", 0)))
 times_s = []
