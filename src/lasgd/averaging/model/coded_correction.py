@@ -28,12 +28,18 @@ def add_coded_correction(entry: FragmentState, outcome: AllReduceResult, momenta
     factors = [(stop, 1 + beta) for stop, beta in momenta or [(end, 0.0)]]
     if not entry.is_pending:  # this memory may hold a copy of x or an applied correction
         views.residual_buffers.zero_()
-    is_empty = entry.state is ResidualState.EMPTY
+    state = entry.state
     entry.move("correct")
     # A tile stays in a CPU's cache between its two terms.
     for tile in add_update.tiles(views.residual_parameters):
         residual = views.residual[tile]
-        if is_empty:
+        if state is ResidualState.REPLACEMENT:
+            # The residual holds the weights. In this order, a rank that is alone keeps their bits.
+            correction = views.sent[tile].neg_()
+            add_update(correction, factors, tile.start)
+            residual.add_(correction)
+            continue
+        if state is ResidualState.EMPTY:
             torch.neg(views.sent[tile], out=residual)
         else:
             residual.sub_(views.sent[tile])
