@@ -21,6 +21,7 @@ from lasgd.averaging.optimizer.objectives import ObjectiveMonitor, has_little_mo
 from lasgd.averaging.optimizer.schedule_free import ScheduleFreeCorrection
 from lasgd.averaging.optimizer.step_hooks import (
     has_closure,
+    inherits_torch_step,
     optimizer_parameters,
     register_step_hooks,
     wrap_closure,
@@ -460,12 +461,11 @@ def _read_rate(group: Hyperparameters) -> _Rate:
 
 
 def has_torch_step(optimizer: Optimizer) -> bool:
-    """Returns whether an optimizer is one of `torch.optim`, or inherits `step` from one.
+    """Returns whether an optimizer `inherits_torch_step`, or behaves like one that does.
 
-    lasgd's own view of a ZeRO optimizer behaves like them.
+    lasgd's own view of a ZeRO optimizer does.
     """
-    is_view = getattr(optimizer, "is_view", False)
-    return is_view or type(optimizer).step.__module__.startswith("torch.optim")
+    return getattr(optimizer, "is_view", False) or inherits_torch_step(optimizer)
 
 
 def has_known_step(optimizer: Optimizer) -> bool:

@@ -166,14 +166,29 @@ class OptimizerHooks:
         # An optimizer that steps again begins a new local step, unless a mark will end this step.
         if optimizer in self._stepped and not self._is_marked:
             self.end_step(optimizer)
+        # PyTorch's optimizers call their closure first, so it is as if it had preceded the step.
+        if has_closure(args, kwargs) and inherits_torch_step(optimizer):
+            return wrap_closure(args, kwargs, functools.partial(self._run_before, optimizer))
+        self._begin_update(optimizer)
+        return wrap_closure(args, kwargs, self._run_within)
+
+    def _begin_update(self, optimizer: Optimizer) -> None:
         if self._stepped and optimizer not in self._stepping:
             self._writes.check()  # the script has run since the previous optimizer's step
         self._stepping.add(optimizer)
         self._begin_step()
-        return wrap_closure(args, kwargs, self._run_closure)
 
-    def _run_closure(self, closure: Callable[[], Any]) -> Any:
-        # An optimizer may perturb the weights before it evaluates the closure.
+    def _run_before(self, optimizer: Optimizer, closure: Callable[[], Any]) -> Any:
+        loss = closure()
+        if self._handles:  # the closure may have ended the averaging
+            self._begin_after_closure(optimizer)
+        return loss
+
+    # A compiled step would trace it, unlike the hooks.
+    _begin_after_closure = torch._disable_dynamo(_begin_update)
+
+    def _run_within(self, closure: Callable[[], Any]) -> Any:
+        # Another optimizer may perturb the weights before it evaluates the closure, as SAM does.
         self._writes.accept()
         loss = closure()
         self._writes.check()
@@ -223,6 +238,11 @@ def _move_hooks_last(handle: RemovableHandle, are_ours: bool) -> None:
     for key, hook in list(hooks.items()):
         if getattr(hook, "__module__", "").startswith("lasgd.") == are_ours:
             hooks.move_to_end(key)
+
+
+def inherits_torch_step(optimizer: Optimizer) -> bool:
+    """Returns whether an optimizer is one of `torch.optim`, or inherits `step` from one."""
+    return type(optimizer).step.__module__.startswith("torch.optim")
 
 
 def has_closure(args: Any, kwargs: Any) -> bool:
