@@ -25,6 +25,7 @@ CORE = {"torch", "filelock", "msgspec", "numpy", "platformdirs", "psutil", "safe
 CORE |= {"wrapt"}  # the import hooks of the drop-in
 CORE |= {"cyclopts", "pydantic", "rich"}  # the command line and the run folder
 IN_EXTRAS = {package for packages in EXTRAS.values() for package in packages}
+OPTIONAL = {"triton"}  # PyTorch brings it where it works
 
 ALONE = f"""
 import sys
@@ -76,7 +77,7 @@ def test_every_package_that_is_imported_is_in_the_core_or_in_an_extra():
                 imported |= {alias.name.partition(".")[0] for alias in node.names}
             elif isinstance(node, ast.ImportFrom):
                 imported.add(node.module.partition(".")[0])
-    assert imported - sys.stdlib_module_names - {"lasgd"} == CORE | IN_EXTRAS
+    assert imported - sys.stdlib_module_names - {"lasgd"} == CORE | IN_EXTRAS | OPTIONAL
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections.abc import Iterator
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -158,6 +159,11 @@ def is_single_threaded(device: torch.device) -> bool:
     return device.type == "mps"
 
 
+def may_have_triton(device: torch.device) -> bool:
+    """Returns whether PyTorch's builds for `device` bring Triton, as those for Linux do."""
+    return device.type == "cuda"
+
+
 def can_average_on(device: torch.device) -> bool:
     """Returns whether a background thread can compute means on this GPU. Synchronizes.
 
@@ -272,17 +278,18 @@ def current_stream(device: torch.device) -> Any:
     return _module(device).current_stream(device)
 
 
-@contextlib.contextmanager
-def use_stream(device: torch.device, stream: Any) -> Any:
+def use_stream(device: torch.device, stream: Any) -> contextlib.AbstractContextManager[None]:
     """Makes the calling thread enqueue its operations on `stream` within a `with` block.
 
     With None, which a device without streams has, it does nothing.
     """
-    with contextlib.ExitStack() as stack:
-        if stream is not None:
-            stack.enter_context(graph_captures.ignoring_other_threads())
-            stack.enter_context(_module(device).device(device))
-            stack.enter_context(_module(device).stream(stream))
+    return contextlib.nullcontext() if stream is None else _using_stream(device, stream)
+
+
+@contextlib.contextmanager
+def _using_stream(device: torch.device, stream: Any) -> Iterator[None]:
+    module = _module(device)
+    with graph_captures.ignoring_other_threads(), module.device(device), module.stream(stream):
         yield
 
 
@@ -326,8 +333,9 @@ class Timestamp:
         self._host_s = time.perf_counter()
         self._event: Any = None
         if has_streams(device):
-            self._event = _module(device).Event(enable_timing=True)
-            self._event.record(current_stream(device))
+            module = _module(device)
+            self._event = module.Event(enable_timing=True)
+            self._event.record(module.current_stream(device))
 
     @property
     def is_complete(self) -> bool:

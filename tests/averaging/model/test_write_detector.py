@@ -6,7 +6,7 @@ from torch import nn
 
 import simulated_device
 from lasgd.averaging.interface.status import RankCounters
-from lasgd.averaging.model import write_detector as fingerprints
+from lasgd.averaging.model import block_products
 from lasgd.averaging.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.model.write_detector import WriteDetector
@@ -134,7 +134,7 @@ def test_the_statistics_of_normalization_layers_are_no_writes_and_hide_none():
 
 
 def test_a_large_bfloat16_tensor_is_read_without_being_converted_whole():
-    limit = fingerprints.CPU_BATCH_ELEMENTS
+    limit = block_products.CPU_BATCH_ELEMENTS
     layout = FlatLayout(nn.ParameterList([torch.ones(3 * limit + 5, dtype=torch.bfloat16)]))
     with torch.profiler.profile(profile_memory=True) as profile:
         WriteDetector(layout)
@@ -164,14 +164,20 @@ def test_a_check_within_autocast_finds_no_write():
 
 @on_devices("cuda", is_simulated=True)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_a_gpu_checks_many_tensors_with_few_kernels_and_without_waiting(device, dtype):
+@pytest.mark.parametrize(("has_triton", "launches"), [(True, 5), (False, 32)])
+def test_a_gpu_checks_many_tensors_with_few_kernels_and_without_waiting(
+    device, dtype, has_triton, launches
+):
+    simulated_device.settings.has_triton = has_triton
+    block_products._has_kernel.cache_clear()
     model = nn.Sequential(*(nn.Linear(100, 100) for _ in range(50))).to(device, dtype)
     detector = WriteDetector(FlatLayout(model))
     model[31].weight.data[99, 99].add_(0.1)
     simulated_device.costs_by_thread.clear()
     detector.check()
     costs = simulated_device.costs_by_thread["MainThread"]
-    assert costs["launches"] <= 32 and not costs.get("synchronizations")
+    block_products._has_kernel.cache_clear()
+    assert costs["launches"] <= launches and not costs.get("synchronizations")
     torch.accelerator.synchronize()
     assert written(detector) == ["31.weight"]
 

@@ -24,6 +24,7 @@ Unlike a real one, it records what each thread costs, and every access that is n
     rounding        operators that round unlike the CPU's
     torch_api       `torch.accelerator`, `torch.cuda`, `torch.xpu` and `torch.mps`
     collectives     a stand-in for NCCL
+    triton_kernels  a stand-in for lasgd's Triton kernel
     backend         the private interfaces through which PyTorch accepts the device
     installation    `install`, and the same for child processes
 
@@ -46,7 +47,7 @@ It is still easier than a real device in these ways:
 - Memory: there is no fragmentation, cache or context, and pinning never fails or waits. A storage
   that is resized to nothing, as by FSDP, keeps its values.
 - Kernels: they are the CPU's, so none is missing, nondeterministic or limited to 32-bit indices.
-  There is no TF32, Triton, fused attention or asynchronous error.
+  There is no TF32, compiler, fused attention or asynchronous error.
 - Processes: a forked child may use the device, and so may a thread while the process exits.
 """
 

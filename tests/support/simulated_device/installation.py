@@ -17,6 +17,7 @@ from simulated_device import (
     memory,
     streams,
     torch_api,
+    triton_kernels,
 )
 from simulated_device.backend import unavailable_reason
 from simulated_device.state import lock, settings
@@ -47,6 +48,7 @@ def install(kind: str, **changes: Any) -> torch.device:
         torch_api.patch()
         if settings.device.type == "cuda":
             collectives.register()
+            triton_kernels.register()
         kernels.generator.manual_seed(torch.initial_seed())
         # A child process must not inherit the lock from a thread that it does not have.
         os.register_at_fork(

@@ -79,7 +79,7 @@ class Kernel:
         with lock:
             stream = current_stream()
             operation = stream.submit(site)
-            _log_accesses(inputs, written, operation)
+            log_accesses(inputs, written, operation)
             transfers = self._transfers(arguments, inputs)
             for host, is_to_host in transfers:
                 host_copies.prepare(host, is_to_host, operation, stream.clock)
@@ -202,7 +202,7 @@ def _target(arguments: dict[str, Any]) -> torch.device:
     return arguments.get("device") or settings.device
 
 
-def _log_accesses(tensors: list[Tensor], written: list[Tensor], operation: Operation) -> None:
+def log_accesses(tensors: list[Tensor], written: list[Tensor], operation: Operation) -> None:
     written_ids = {id(tensor) for tensor in written}
     with lock:
         for tensor in tensors:
@@ -234,7 +234,7 @@ def _results_on_device(
         return originals[id(tensor)]
 
     result = _map(on_device, result)
-    _log_accesses(allocated, allocated, operation)
+    log_accesses(allocated, allocated, operation)
     return result
 
 

@@ -26,6 +26,7 @@ class Usage:
 usage = Usage()
 
 _access_logs: dict[int, AccessLog] = {}  # by the address of the allocation
+_sizes: dict[int, int] = {}  # likewise
 _pinned_spans: set[Span] = set()
 _empty = torch.empty  # `torch_api` replaces it
 
@@ -46,6 +47,7 @@ def allocate(tensor: Tensor, site: str) -> Tensor:
             usage.used_bytes += size
             usage.peak_bytes = max(usage.peak_bytes, usage.used_bytes)
             _access_logs[tensor.data_ptr()] = AccessLog()
+            _sizes[tensor.data_ptr()] = size
         costs.count("allocated_bytes", size, site)
         finalizer = weakref.finalize(storage, _free, tensor.data_ptr(), size, current_stream())
         finalizer.atexit = False
@@ -55,6 +57,19 @@ def allocate(tensor: Tensor, site: str) -> Tensor:
 def access_log(tensor: Tensor) -> AccessLog | None:
     """Returns the log of a device tensor's allocation, or None if that is empty."""
     return _access_logs.get(tensor.untyped_storage().data_ptr())
+
+
+def view_at(address: int, size: int, dtype: torch.dtype) -> Tensor:
+    """Returns a flat device tensor of `size` bytes, which does not keep their allocation alive."""
+    with lock:
+        allocations = _sizes.copy()  # a finalizer may change them
+    begin = max((each for each in allocations if each <= address), default=None)
+    if begin is None or address + size > begin + allocations[begin]:
+        raise RuntimeError("CUDA error: an illegal memory access was encountered")
+    view = _empty(0, dtype=dtype, device="cpu")
+    storage = torch._C._construct_storage_from_data_pointer(begin, view.device, allocations[begin])
+    view.set_(storage, (address - begin) // dtype.itemsize, (size // dtype.itemsize,))
+    return backend.relabel(view, settings.device)
 
 
 def on_host(tensor: Tensor) -> Tensor:
@@ -114,6 +129,7 @@ def _free(address: int, size: int, stream: Stream) -> None:
     # A caching allocator hands the memory to the next kernel of the stream that allocated it.
     with lock:
         usage.used_bytes -= size
+        del _sizes[address]
         for site in _access_logs.pop(address).sites_in_flight(stream.clock):
             hazard_log.record("use after free", site, costs.call_site())
 

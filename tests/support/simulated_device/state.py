@@ -35,6 +35,8 @@ class Settings:
     """The clock of that latency."""
     rounding: str = "cpu"
     """A key of `rounding.ROUNDINGS`."""
+    has_triton: bool = True
+    """Whether Triton can compile a kernel, if the kind is "cuda" or "rocm"."""
     log_file: str | None = None
     """Receives each new hazard at once, so that it outlives a process that is killed."""
 

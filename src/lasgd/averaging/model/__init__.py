@@ -4,6 +4,7 @@ Start with replica.py, which takes the snapshots and merges the means. These are
 
     fragments         fragment_state, fragment_store, fragment_cycle
     external writes   write_detector, write_monitor, external_writes
+    fingerprints      block_products, triton_products
     divergence        recovery
     taking the mean   pause
     end of the run    final_average

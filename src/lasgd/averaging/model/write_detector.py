@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lasgd.averaging.model.block_products import BLOCK_ELEMENTS, prepare_products
 from lasgd.averaging.tensors.flat_layout import FlatLayout, MemoryWatch, Section, TensorSlot
 from lasgd.system import devices
 
@@ -31,17 +32,9 @@ RELATIVE_TOLERANCE = 1e-6
 rounding error, such as from undoing a perturbation. For one element of a large tensor, that is
 about 2e-4 of a typical element."""
 
-BLOCK_ELEMENTS = 1024
 MAX_SMALL_ELEMENTS = 8 * BLOCK_ELEMENTS
 """A tensor of up to this size is compared whole. With fewer blocks, all of its products could be
 small by chance, and its rounding errors would then count as changes."""
-
-CPU_BATCH_ELEMENTS = 2**17
-GPU_BATCH_ELEMENTS = 2**23
-"""The maximum size of a temporary copy: small enough for a CPU's cache, and on a GPU large enough
-to need few kernel launches."""
-MIN_GPU_BATCHES = 8
-"""On a GPU, which may be nearly full, a temporary copy is also at most this part of the model."""
 
 
 class Fingerprinter:
@@ -54,9 +47,7 @@ class Fingerprinter:
         lengths = [_count_entries(slot) for slot in self.slots]
         self._offsets = np.cumsum([0, *lengths])
         self._vector = devices.to_device(_create_vector(layout.dtype), layout.device)
-        self._batch_elements = CPU_BATCH_ELEMENTS
-        if not self._vector.is_cpu:
-            self._batch_elements = min(GPU_BATCH_ELEMENTS, layout.size // MIN_GPU_BATCHES)
+        self._model_size = layout.size
         self._watch = MemoryWatch(self.slots)
         self._create_views()
 
@@ -65,17 +56,10 @@ class Fingerprinter:
         if self._has_copies or self._watch.has_changed():  # the script has assigned other tensors
             self._create_views()
         fingerprint = self._vector.new_empty(int(self._offsets[-1]))
-        parts = iter(fingerprint.split(self._lengths))
-        for tensors in self._small:
-            next(parts).copy_(torch.cat(tensors))
-
-        scratch = self._vector.new_empty(self._scratch_rows, BLOCK_ELEMENTS)
-        for batch in self._batches:
-            blocks = batch[0] if len(batch) == 1 else torch.cat(batch)
-            if blocks.dtype != scratch.dtype:  # a 16-bit product would round small changes away
-                blocks = scratch[: len(blocks)].copy_(blocks)
-            torch.mv(blocks, self._vector, out=next(parts))  # `out` also keeps autocast away
-            del blocks  # before the next copy is allocated
+        *parts, products = fingerprint.split(self._lengths)
+        for tensors, part in zip(self._small, parts, strict=True):
+            part.copy_(torch.cat(tensors))
+        self._write_products(products)
         return fingerprint
 
     def read_versions(self) -> list[int]:
@@ -117,32 +101,10 @@ class Fingerprinter:
 
         small = [tensor for tensor in flat if len(tensor) <= MAX_SMALL_ELEMENTS]
         self._small = [list(run) for _, run in itertools.groupby(small, lambda each: each.dtype)]
-        self._batches = self._form_batches(flat[len(small) :])
-
-        batch_rows = [sum(map(len, batch)) for batch in self._batches]
-        self._lengths = [sum(map(len, tensors)) for tensors in self._small] + batch_rows
-        self._scratch_rows = 0
-        for batch, rows in zip(self._batches, batch_rows, strict=True):
-            if batch[0].dtype != self._vector.dtype:
-                self._scratch_rows = max(self._scratch_rows, rows)
+        self._write_products = prepare_products(flat[len(small) :], self._vector, self._model_size)
+        self._lengths = [sum(map(len, tensors)) for tensors in self._small]
+        self._lengths.append(int(self._offsets[-1]) - sum(self._lengths))
         self._watch.record()
-
-    def _form_batches(self, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
-        """Returns the blocks of the flat `tensors` in order, as the matrices of each product."""
-        is_on_cpu = self._vector.is_cpu
-        max_rows = max(1, self._batch_elements // BLOCK_ELEMENTS)
-        batches: list[list[Tensor]] = []
-        free_rows = 0
-        for matrix in itertools.chain.from_iterable(map(_as_blocks, tensors)):
-            needs_copy = matrix.dtype != self._vector.dtype
-            for part in matrix.split(max_rows) if needs_copy else [matrix]:
-                # On a CPU, joining matrices would take longer than the calls that it saves.
-                if is_on_cpu or len(part) > free_rows or part.dtype != batches[-1][0].dtype:
-                    batches.append([])
-                    free_rows = max_rows
-                batches[-1].append(part)
-                free_rows -= len(part)
-        return batches
 
 
 def _create_vector(dtype: torch.dtype) -> Tensor:
@@ -152,14 +114,6 @@ def _create_vector(dtype: torch.dtype) -> Tensor:
     factors[BLOCK_ELEMENTS // 16 :: 2] *= -1
     np.random.default_rng(0).shuffle(factors)
     return torch.tensor(factors, dtype=dtype, device=devices.CPU)
-
-
-def _as_blocks(flat: Tensor) -> Iterator[Tensor]:
-    """Yields views with one block per row. The last block may overlap the one before it."""
-    remainder = len(flat) % BLOCK_ELEMENTS
-    yield flat[: len(flat) - remainder].view(-1, BLOCK_ELEMENTS)
-    if remainder:
-        yield flat[-BLOCK_ELEMENTS:].view(1, BLOCK_ELEMENTS)
 
 
 def _is_large(slot: TensorSlot) -> bool:

@@ -101,7 +101,6 @@ class WriteMonitor:
             self._detector.accept()
             self._run_weights = self._replica.layout.slots, self._replica.parameters()
 
-    @torch.no_grad()
     def undo_initial_writes(self) -> None:
         """Restores the weights of a joined or resumed run if the script has overwritten them.
 
@@ -114,7 +113,7 @@ class WriteMonitor:
             return
         slots, weights = run_weights
         for slot in slots:
-            slot.values().copy_(weights[slot.begin : slot.end].view(slot.shape))
+            slot.values().detach().copy_(weights[slot.begin : slot.end].view(slot.shape))
         self._replica.merged.update(range(len(self._replica.fragments)))
         self.accept()
         logging.getLogger("lasgd").warning(
