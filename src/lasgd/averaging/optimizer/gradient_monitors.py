@@ -151,12 +151,12 @@ class GradientCounter:
     def count(self, parameters: Iterable[Tensor]) -> None:
         """Counts a step of these parameters."""
         for parameter in parameters:
-            key = id(parameter)
             if parameter.grad is not None:
-                if key in self._intervals:
+                if self._intervals and (key := id(parameter)) in self._intervals:
                     self.probabilities[key] = _probability(self._intervals[key])
                     self._intervals[key].append(1)
             elif parameter.requires_grad:
+                key = id(parameter)
                 intervals = self._intervals.setdefault(key, deque([1], RECENT_GRADIENTS))
                 intervals[-1] += 1
                 # No interval is complete yet, but the next gradient needs an estimate too.

@@ -61,19 +61,24 @@ class NormRatios:
     def _project(self, gradients: Sequence[Tensor]) -> Tensor:
         """Cuts the gradients into rows of LENGTH elements, and adds these with random signs."""
         flat = _join_small([local_tensor(each).reshape(-1).real for each in gradients])
-        counts = [len(each) // LENGTH for each in flat]
+        counts = [each.numel() // LENGTH for each in flat]
         if len(self._signs) < max(counts):
             generator = torch.Generator().manual_seed(0)
             bits = torch.randint(2, (max(counts),), generator=generator, device="cpu")
             self._signs = to_device(2.0 * bits - 1, flat[0].device)
-        total = flat[0].new_zeros(LENGTH, dtype=torch.float32)
+        device = flat[0].device
+        zeros = flat[0].new_zeros(LENGTH)
+        pieces = []
         for values, count in zip(flat, counts, strict=True):
             rows = values[: count * LENGTH].view(count, LENGTH)
-            total += (self._signs[:count].to(rows) @ rows).to(total.device)
-            rest = values[count * LENGTH :]
-            total[: len(rest)] -= rest.to(total.device)
-            total = total.roll(1)  # so that tensors of one shape do not share their signs
-        return total
+            products = (self._signs[:count].to(rows) @ rows).to(device)
+            rest = values[count * LENGTH :].to(device)
+            pieces += [products, rest, zeros[rest.numel() :]]
+        sums, rests = torch.cat(pieces).float().view(len(flat), 2, LENGTH).unbind(1)
+        # Each tensor is rotated differently, so that those of one shape do not share their signs.
+        shifts = torch.arange(len(flat), device=device).unsqueeze(1)
+        rotations = (torch.arange(LENGTH, device=device) + shifts) % LENGTH
+        return (sums - rests).gather(1, rotations).sum(0)
 
     def pop(self) -> list[Projection]:
         """Counts a pass, and returns the projections that have reached the host."""
@@ -107,8 +112,8 @@ class NormRatios:
 
 def _join_small(vectors: Sequence[Tensor]) -> list[Tensor]:
     """Concatenates small vectors, each of which would otherwise take several kernels."""
-    joined = [each for each in vectors if len(each) > SMALL_ELEMENTS]
-    small = [each for each in vectors if len(each) <= SMALL_ELEMENTS]
+    joined = [each for each in vectors if each.numel() > SMALL_ELEMENTS]
+    small = [each for each in vectors if each.numel() <= SMALL_ELEMENTS]
     for _, alike in itertools.groupby(small, lambda each: each.device):
         joined += map(torch.cat, itertools.batched(alike, JOINED_TENSORS))
     return joined

@@ -43,7 +43,8 @@ class GradientComparison:
         self.alike_windows = 0
         """The latest windows in a row that have given no evidence of unlike data."""
         self._candidates = {each: index for index, each in enumerate(parameters)}
-        self._parameter: Tensor | None = None
+        self.sampled: Tensor | None = None
+        """The chosen matrix. While there is one, `add_gradient` ignores all others."""
         self._latest: Tensor | None = None
         self._window: list[Tensor] = []
         self._steps = self._empty_windows = 0
@@ -60,24 +61,24 @@ class GradientComparison:
         """Samples the whole `gradient` of a parameter, if that is the chosen one."""
         if gradient is None or gradient.is_sparse or gradient.dim() < 2 or is_dtensor(gradient):
             return
-        if self._parameter is None and parameter in self._candidates:
-            self._parameter = parameter
+        if self.sampled is None and parameter in self._candidates:
+            self.sampled = parameter
             chosen = random.Random(0).choices(range(gradient.numel()), k=ELEMENTS)
             self._indices = to_device(torch.tensor(chosen), gradient.device)
-        if parameter is self._parameter:
+        if parameter is self.sampled:
             self._latest = gradient.detach().take(self._indices).real.float()
 
     def add_step(self, is_averaged: bool) -> None:
         """Counts an optimizer step that has followed a pass."""
-        if self._parameter is not None and self._latest is not None:
+        if self.sampled is not None and self._latest is not None:
             if is_averaged:  # the gradient is now that of the whole node, which has less noise
-                self.add_gradient(self._parameter, self._parameter.grad)
+                self.add_gradient(self.sampled, self.sampled.grad)
             self._window.append(self._latest)
         self._latest = None
         self._steps += 1
         if self._steps % WINDOW_STEPS == 0:
             total = torch.stack(self._window or [torch.zeros(ELEMENTS)]).sum(0)
-            index = -1 if self._parameter is None else self._candidates[self._parameter]
+            index = -1 if self.sampled is None else self._candidates[self.sampled]
             self._copies.append((index, HostCopy(total)))
             self._window.clear()
 
@@ -106,8 +107,8 @@ class GradientComparison:
                 continue
             self.lacks_evidence = -1 in indices
             self._candidates = {each: i for each, i in self._candidates.items() if i not in indices}
-            if self._parameter not in self._candidates:
-                self._parameter = None
+            if self.sampled not in self._candidates:
+                self.sampled = None
                 self._window.clear()
 
 

@@ -339,7 +339,8 @@ class _Call:
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         module: Any = self._module()
         call = self.compiled or module._call_impl
-        if torch.compiler.is_compiling():
+        # Most calls are those of layers, within the look that the model's own call has begun.
+        if torch.compiler.is_compiling() or _current is None or _current.is_inside:
             return call(*args, **kwargs)
         looks = begin(module, Look.GRADIENTS if torch.is_grad_enabled() else self._look)
         try:

@@ -43,6 +43,9 @@ class DdpReduction(Reduction):
         self._world = wrapper.process_group
         self._group = self._world  # the process group of the current pass
         hook = self._on_gradient
+        # A compiled training step also compiles what its backward pass calls.
+        torch._dynamo.eval_frame.skip_code(hook.__code__)
+        self._backward = -1  # autograd's number of the backward pass that has run the hook last
         self._handles = [each.register_post_accumulate_grad_hook(hook) for each in parameters]
         self._is_in_pass = False
         self._stream: Any = None  # of the latest forward pass
@@ -124,8 +127,17 @@ class DdpReduction(Reduction):
             # Such a reducer has an all-reduce of its own, for the parameters that were used.
             wrapper.reducer._update_process_group(group)
 
-    @torch._disable_dynamo  # a compiled training step also compiles what its backward pass calls
     def _on_gradient(self, parameter: Tensor) -> None:
+        """Passes on the few gradients that matter. It runs for every parameter, so it is short."""
+        backward = torch._C._current_graph_task_id()
+        comparison = self.coordinator.gradients
+        is_sampled = comparison and (comparison.sampled is None or comparison.sampled is parameter)
+        if self.expects_pass or backward != self._backward or is_sampled:
+            self._backward = backward
+            self._show_gradient(parameter)
+
+    @torch._disable_dynamo
+    def _show_gradient(self, parameter: Tensor) -> None:
         """Shows a gradient to the coordinator, before DDP sees it."""
         coordinator = self.coordinator
         if self.expects_pass:
