@@ -58,7 +58,7 @@ test-gpu:  ## programs on emulated hosts with NCCL, and the tests that take a GP
 	--outcomes runs/test-gpu.txt $(GPU_TESTS) $(ARGS)
 
 benchmark-gpu:  ## the time and the worth of a step on one GPU; ARGS=--quick rehearses it on the simulated device
-	@$(OWN_PYTHON) benchmarks/gpu/steps.py --out runs/benchmark-gpu.json $(ARGS)
+	@$(OWN_PYTHON) benchmarks/gpu/steps.py $(if $(findstring --quick,$(ARGS)),,--out runs/benchmark-gpu.json) $(ARGS)
 
 test-wine: windows  ## the tests of `make test` and those marked `windows`, with Windows' Python
 	@$(WINE_PYTEST) -m "not slow or windows"

@@ -130,7 +130,7 @@ def test_the_folders_of_the_tests_mirror_those_of_the_source():
     tests = Path(__file__).parent
     folders = {path.parent.relative_to(tests) for path in tests.glob("*/**/test_*.py")}
     others = {str(folder) for folder in folders if not (ROOT / folder).is_dir()}
-    assert others == {"benchmarks", "docs", "endtoend", "examples"}
+    assert others == {"benchmarks", "docs", "endtoend", "examples", "gpu"}
 
 
 def test_every_layer_exists():

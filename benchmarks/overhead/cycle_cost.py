@@ -27,7 +27,7 @@ import lasgd
 from lasgd.averaging import spare_cores
 from lasgd.elastic.membership import initial_sync
 from mirror_transport import MirrorTransport
-from shared.reporting import FOLDER, Bar, Report, make_parser, result_path, run_card
+from shared.reporting import FOLDER, Bar, Report, extract_commit, make_parser, result_path, run_card
 
 NAME = "cycle_cost"
 BASELINE = "e9d3e05a"
@@ -106,9 +106,7 @@ def main() -> int:
 
     report = Report(NAME, run_card({"baseline": arguments.baseline}, [0]))
     with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.check_output(["git", "archive", arguments.baseline], cwd=FOLDER.parent)
-        subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
-        sources = [Path(folder), FOLDER.parent]
+        sources = [extract_commit(arguments.baseline, Path(folder)), FOLDER.parent]
         for wire in arguments.wires:
             pairs = [
                 [measure(source, wire, arguments.quick) for source in sources]

@@ -233,6 +233,13 @@ def git(*arguments: str) -> str | None:
     return process.stdout.strip()
 
 
+def extract_commit(commit: str, folder: Path) -> Path:
+    """Writes the files of an earlier commit into `folder`, and returns that."""
+    archive = subprocess.check_output(["git", "archive", commit], cwd=FOLDER.parent)
+    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+    return folder
+
+
 def commits(result: Result) -> list[str]:
     """Returns the commits at which the parts of a stored result were measured."""
     runs = result["figures"].get("runs", {})

@@ -49,7 +49,7 @@ class Gpt(nn.Module):
                 nn.init.zeros_(parameter)
 
     def forward(self, tokens):
-        x = self.norm(self.blocks(self.token(tokens) + self.position.weight))
+        x = self.norm(self.blocks(self.token(tokens) + self.position.weight[: tokens.shape[1]]))
         return functional.linear(x, self.token.weight)
 
 
