@@ -112,7 +112,7 @@ def test_a_fragment_of_over_two_gibibytes(wire):
         assert min(result["latest_parts"]) > 0.2 * max(result["latest_parts"]) > 0
 
 
-@pytest.mark.parametrize("place", ["device", "host"])
+@pytest.mark.parametrize("place", ["device", pytest.param("host", marks=pytest.mark.smoke)])
 def test_the_program_may_capture_a_cuda_graph_during_a_round(place):
     assert_learned(train("--captures", variables=FORCED | {"LASGD_AVERAGES_ON": place}))
 
