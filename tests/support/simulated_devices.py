@@ -90,7 +90,10 @@ def assert_used_without_hazards(log_file: Path, *kinds: str) -> None:
 
 
 class _Worker:
-    def __init__(self, kind: str, config: pytest.Config) -> None:
+    """Runs tests of one file. Collecting a second one would lose the fixtures of conftest.py."""
+
+    def __init__(self, kind: str, config: pytest.Config, path: Path) -> None:
+        self.path = path
         folder = config._tmp_path_factory.mktemp(f"simulated-{kind}")
         self._log = folder / "output"
         self._connection, other_end = server.Pipe()
@@ -122,8 +125,10 @@ _workers: dict[str, _Worker] = {}
 
 def run_in_worker(kind: str, item: pytest.Item) -> None:
     item.config.add_cleanup(_close_workers)
+    if kind in _workers and _workers[kind].path != item.path:
+        _workers.pop(kind).close()
     if kind not in _workers:
-        _workers[kind] = _Worker(kind, item.config)
+        _workers[kind] = _Worker(kind, item.config, item.path)
     outcome = "failed"
     try:
         outcome, reason = _workers[kind].run(item.nodeid)

@@ -67,6 +67,9 @@ class Task:
     waits: int = 0  # identifies the current wait, so that the timeout of an earlier one is ignored
     is_overdue: bool = False  # its wait has ended while the process was frozen
 
+    def is_alive(self) -> bool:
+        return not self.coroutine.dead
+
 
 class Scheduler:
     """The virtual clock, and the queue of the events that are due."""

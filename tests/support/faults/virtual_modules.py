@@ -37,6 +37,7 @@ OTHER_MODULES = (
     "network.transport.selection",
     "network.transport.zeromq",
     "system.files",
+    "system.threads",
     "system.timeouts",
     "system.user_input",
 )
@@ -277,6 +278,7 @@ def virtual_modules(scheduler: Scheduler, is_disk_full: Callable[[int], bool]) -
             RLock=bound(Lock, is_reentrant=True),
             Condition=None,  # a real one would block all virtual threads
             get_ident=lambda: scheduler.current.number,
+            current_thread=lambda: scheduler.current,
         ),
         "queue": replace(queue, Queue=bound(Queue), SimpleQueue=bound(Queue)),
         "os": _Module(os, _OperatingSystem(scheduler, is_disk_full)),
