@@ -69,11 +69,21 @@ def test_the_search_finds_a_violation(source):
 
 def test_the_thread_that_has_claimed_last_is_the_training_thread():
     thread = TrainingThread()
+    barrier = threading.Barrier(2, timeout=60)
+
+    def train():
+        thread.claim()
+        barrier.wait()
+        barrier.wait()
+        return thread.is_calling
+
     with ThreadPoolExecutor(1) as other:
         assert thread.is_calling and not other.submit(lambda: thread.is_calling).result()
-        other.submit(thread.claim).result()
-        assert not thread.is_calling and other.submit(lambda: thread.is_calling).result()
-        assert thread.read_frame() is not None
+        training = other.submit(train)
+        barrier.wait()
+        is_main_training, frame = thread.is_calling, thread.read_frame()
+        barrier.wait()
+        assert training.result() and not is_main_training and frame is not None
 
 
 def test_the_main_thread_succeeds_a_training_thread_that_has_ended():
@@ -81,6 +91,15 @@ def test_the_main_thread_succeeds_a_training_thread_that_has_ended():
     with ThreadPoolExecutor(1) as other:
         other.submit(thread.claim).result()
     assert thread.is_calling
+
+
+def test_the_main_thread_succeeds_a_worker_of_a_pool_as_soon_as_its_task_has_returned():
+    thread = TrainingThread()
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(200):
+            pool.submit(thread.claim).result()
+            assert thread.is_calling
+        assert pool.submit(lambda: thread.is_calling).result()
 
 
 @on_devices("cpu", "cuda")

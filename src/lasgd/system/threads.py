@@ -46,7 +46,7 @@ class TrainingThread:
     """The thread that runs the training loop of one rank. Any thread may read it.
 
     That is the thread that has called `claim` last, because a program may build its model on one
-    thread and train it on another. If there is none, or it has ended, it is the main thread.
+    thread and train it on another. If there is none, or its work has ended, it is the main thread.
     """
 
     def __init__(self) -> None:
@@ -68,9 +68,20 @@ class TrainingThread:
 
     def _find(self) -> threading.Thread:
         thread = self._thread
-        if thread is None or not thread.is_alive():
+        if thread is not None and thread is threading.current_thread():
+            return thread
+        if thread is None or not thread.is_alive() or _is_idle_worker(thread):
             return threading.main_thread()
         return thread
+
+
+def _is_idle_worker(thread: threading.Thread) -> bool:
+    """Returns whether `thread` belongs to a thread pool, and has returned from its latest task."""
+    frame = _read_frames().get(thread)
+    # The result of a task is announced from within the pool's own code, before the worker rests.
+    while frame and frame.f_globals.get("__name__") in ("threading", "concurrent.futures._base"):
+        frame = frame.f_back
+    return frame is not None and frame.f_globals.get("__name__") == "concurrent.futures.thread"
 
 
 def read_other_frames() -> dict[threading.Thread, FrameType]:
