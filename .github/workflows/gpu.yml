@@ -1,6 +1,6 @@
 name: GPU
 
-# This workflow has never run, because the project has no GPU. With two GPUs, it also tests NCCL.
+# This workflow has never run, because the project has no runner with a GPU.
 on:
   workflow_dispatch:
     inputs:
@@ -22,7 +22,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      - run: make test-gpu
+      - run: make install .venv/vision
+      - run: sudo PYTHONPATH="$PWD/.venv/vision" make test-gpu PYTHON=.venv/bin/python
+      - if: ${{ !cancelled() }}
+        run: sudo PYTHONPATH="$PWD/.venv/vision" make benchmark-gpu PYTHON=.venv/bin/python
       - if: ${{ !cancelled() }}
         run: .venv/bin/lasgd run --ranks 2 -- .venv/bin/lasgd selftest
       - if: ${{ !cancelled() }}

@@ -300,6 +300,7 @@ def falls_back() -> dict:
 
 def sharded(library: str, steps: int = 20) -> dict:
     """Trains with FSDP2 or a stage of ZeRO, and returns to exact steps for the last five."""
+    gc.disable()  # or the program's own hazards would name whichever line has collected
     torch.manual_seed(0)
     module = nn.Sequential(*(nn.Linear(64, 64) for _ in range(2))).to("cuda")
     module[0].bias.requires_grad_(False)
