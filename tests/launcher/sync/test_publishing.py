@@ -12,7 +12,7 @@ from lasgd.launcher.sync import inventory as inventory_module
 from lasgd.launcher.sync.inventory import Inventory, Moment
 from lasgd.launcher.sync.listings import Entry
 from lasgd.launcher.sync.objects import DamagedObjectError, ObjectStore
-from lasgd.launcher.sync.publishing import publish
+from lasgd.launcher.sync.publishing import publish, set_versions_aside
 from spot_jobs import files_of
 
 NOW = Moment("job", 2, 100)
@@ -57,9 +57,14 @@ def test_a_file_that_the_job_has_not_deleted_is_set_aside(inventory, written):
     }
 
 
-def test_a_checkpoint_that_the_program_has_deleted_elsewhere_disappears(inventory):
+def test_an_earlier_moment_is_no_reason_to_delete_a_file(inventory):
     write(inventory, NOW._replace(position=50), old=b"old")
-    assert publish(inventory, {}, NOW) is None and files_of(inventory.root) == {}
+    assert (publish(inventory, {}, NOW) / "old").read_bytes() == b"old"
+
+
+def test_a_checkpoint_that_only_the_store_has_is_set_aside(inventory):
+    inventory.versions = [inventory.add_version(NOW, version(inventory, model=b"long"))]
+    assert (set_versions_aside(inventory, {}) / "0" / "model").read_bytes() == b"long"
 
 
 def test_a_file_from_before_the_run_gets_a_copy_even_after_it_has_been_part_of_a_version(inventory):

@@ -49,7 +49,7 @@ def test_a_machine_is_lost_with_its_disk_and_its_replacement_continues(create, h
     assert int(job.wait_next(r"LOADED (\d+)", host)) >= 30
     job.finish()
     assert files_of(job.disk(0) / "out") == files_of(job.disk(1) / "out")
-    assert not (job.disk(host) / "out" / ".lasgd-sync").exists()
+    assert not (job.disk(host) / "out" / ".lasgd-sync" / "objects").exists()
     assert os.listdir(job.disk(host)) == ["out"]
     assert job.output().endswith("1 lost machine\n") and "in 2 starts" in job.output()
 
@@ -83,7 +83,7 @@ def test_a_further_machine_is_admitted_after_a_checkpoint_and_its_old_files_are_
     assert loaded == int(job.find(r"SAVED (\d+)")[-1])
     assert job.find("restarting all ranks.*") == ["restarting all ranks"]  # none is spent
     job.finish()
-    assert [path.read_text() for path in old.parent.glob(".lasgd-sync/set-aside/1/*/model")] == [
+    assert [path.read_text() for path in old.parent.glob(".lasgd-sync/set-aside/*/*9/model")] == [
         "of another job"
     ]
 

@@ -1,7 +1,7 @@
 """Makes a folder equal to a version, while no program is running in it.
 
 1. Every missing file is copied from the store to a hidden place. A full disk ends here, at no cost.
-2. Whatever the version lacks is set aside, or deleted if the program has deleted it elsewhere.
+2. Whatever the version lacks is set aside.
 3. The new files are renamed into place.
 
 After a crash in between, the next command begins with the same steps.
@@ -18,7 +18,8 @@ from pathlib import Path
 
 from lasgd.errors import ConfigurationError
 from lasgd.launcher.sync.inventory import Inventory, KnownFile, Moment
-from lasgd.launcher.sync.listings import Entry, Listing, Stat, read_link, read_stat
+from lasgd.launcher.sync.listings import Entry, Listing, Stat, objects_of, read_link, read_stat
+from lasgd.launcher.sync.objects import DamagedObjectError
 from lasgd.system import files
 
 SET_ASIDE = "set-aside"
@@ -45,7 +46,7 @@ def publish(inventory: Inventory, listing: Listing, moment: Moment) -> Path | No
     try:
         staged = _stage(inventory, {path: listing[path] for path in absent}, staging)
         unwanted = {path: status for path, status in found.items() if path not in equal}
-        aside = _clear(inventory, unwanted, listing, moment)
+        aside = _clear(inventory, unwanted)
         for path in absent:
             if listing[path].kind == "folder":
                 (root / path).mkdir(listing[path].mode | 0o700, parents=True, exist_ok=True)
@@ -97,19 +98,14 @@ def _stage(inventory: Inventory, entries: Listing, staging: Path) -> dict[str, P
     return staged
 
 
-def _clear(
-    inventory: Inventory, unwanted: dict[str, Stat], listing: Listing, moment: Moment
-) -> Path | None:
+def _clear(inventory: Inventory, unwanted: dict[str, Stat]) -> Path | None:
     """Removes the `unwanted` paths from the folder, and returns where it has put any."""
-    places = (inventory.store.folder / SET_ASIDE / str(number) for number in itertools.count(1))
-    aside = next(place for place in places if not place.exists())
+    aside = _find_place(inventory)
     for path in sorted(unwanted, reverse=True):  # a folder comes after its contents
         source = inventory.root / path
         if unwanted[path].kind == "folder":
             with contextlib.suppress(OSError):  # it has something that the scan omits
                 source.rmdir()
-        elif _is_obsolete(inventory.find(path, unwanted[path]), moment, path in listing):
-            files.remove(source)
         else:
             inventory.store.create()
             (aside / path).parent.mkdir(parents=True, exist_ok=True)
@@ -117,11 +113,21 @@ def _clear(
     return aside if aside.exists() else None
 
 
-def _is_obsolete(known: KnownFile | None, moment: Moment, is_replaced: bool) -> bool:
-    """Returns whether the program has deleted or overwritten this file on another machine."""
-    written = known and known.written
-    if not written or written.lineage != moment.lineage or written > moment:
-        return False
-    # Of several machines that have written one path, all but the first would lose their own file.
-    is_published = written.position == 0
-    return is_published or not is_replaced
+def set_versions_aside(inventory: Inventory, chosen: Listing) -> Path | None:
+    """Copies the files that only the store has, and that `chosen` lacks, out of the store."""
+    aside = _find_place(inventory)
+    visible = {inventory.find(path, status) for path, status in inventory.scan().items()}
+    safe = {known.entry.content for known in visible if known} | objects_of(chosen).keys()
+    for number, version in enumerate(inventory.versions):
+        with contextlib.suppress(FileNotFoundError, DamagedObjectError):
+            for path, entry in inventory.read_listing(version).items():
+                if entry.content not in safe and inventory.store.has(entry.content, entry.size):
+                    target = aside / str(number) / path
+                    target.parent.mkdir(parents=True, exist_ok=True)
+                    inventory.store.copy_out(entry.content, target)
+    return aside if aside.exists() else None
+
+
+def _find_place(inventory: Inventory) -> Path:
+    places = (inventory.store.folder / SET_ASIDE / str(number) for number in itertools.count(1))
+    return next(place for place in places if not place.exists())

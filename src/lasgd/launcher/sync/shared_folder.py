@@ -16,7 +16,7 @@ from lasgd.launcher.processes.progress_file import MachineProgress
 from lasgd.launcher.sync.fetching import Transfer
 from lasgd.launcher.sync.inventory import FileChangedError, Inventory, Moment
 from lasgd.launcher.sync.listings import Changes, Listing, Stat, objects_of
-from lasgd.launcher.sync.publishing import publish
+from lasgd.launcher.sync.publishing import publish, set_versions_aside
 from lasgd.launcher.sync.reconciliation import Agreement, Reconciliation
 from lasgd.launcher.sync.replication import Base, Replication, Team
 from lasgd.network.messaging.messenger import Contact, Messenger
@@ -125,6 +125,8 @@ class SharedFolder:
 
         moment, listing = agreement.base
         self._latest = moment
+        if aside := set_versions_aside(inventory, listing):
+            self._say(f"files that are not part of the newest checkpoint were moved to {aside}")
         inventory.versions = [inventory.add_version(moment, listing)] if listing else []
         inventory.left = None
         inventory.save()
