@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
@@ -14,11 +15,11 @@ from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.progress_file import MachineProgress
 from lasgd.launcher.sync.fetching import Transfer
-from lasgd.launcher.sync.inventory import FileChangedError, Inventory, Moment
+from lasgd.launcher.sync.inventory import FileChangedError, Inventory, Moment, Version
 from lasgd.launcher.sync.listings import Changes, Listing, Stat, objects_of
 from lasgd.launcher.sync.publishing import publish, set_versions_aside
 from lasgd.launcher.sync.reconciliation import Agreement, Reconciliation
-from lasgd.launcher.sync.replication import Base, Replication, Team
+from lasgd.launcher.sync.replication import END_POSITION, Base, Replication, Team
 from lasgd.network.messaging.messenger import Contact, Messenger
 from lasgd.system.output import report
 from lasgd.system.timeouts import POLL_INTERVAL_S
@@ -40,6 +41,17 @@ def check_folder(text: str) -> Path:
     if root.exists() and not root.is_dir():
         raise ConfigurationError(f"--sync: {root} is not a folder. {remedy}")
     return root
+
+
+class Checkpoint(NamedTuple):
+    """The newest complete version of the folder that the machines copy."""
+
+    steps: int
+    """The steps of its whole history."""
+    age_s: float
+    """The time since this machine has learned of it."""
+    machines: int
+    """How many machines have all of it."""
 
 
 class SharedFolder:
@@ -69,6 +81,8 @@ class SharedFolder:
         self._latest = max((each.moment for each in self._inventory.versions), default=None)
         self._start: tuple[Team, Base] | None = None
         self._replication: Replication | None = None
+        self._steps = 0
+        self._newest: tuple[Version | None, int, float] = None, 0, 0.0
 
     @property
     def contact(self) -> Contact:
@@ -79,6 +93,16 @@ class SharedFolder:
     def saved(self) -> int:
         """The position of the latest checkpoint that this machine has written in this start."""
         return self._replication.watcher.saved if self._replication else 0
+
+    @property
+    def newest_checkpoint(self) -> Checkpoint | None:
+        """The newest complete checkpoint, if the job has one. Any thread may read it."""
+        replication = self._replication
+        if replication and (held := replication.held) and held[0] != self._newest[0]:
+            steps = self._steps + held[0].moment.position % END_POSITION
+            self._newest = held[0], steps, time.perf_counter()
+        version, steps, learned_s = self._newest
+        return version and Checkpoint(steps, time.perf_counter() - learned_s, 1)
 
     def _read_edits(self) -> Changes:
         """Returns what a user has changed since the previous command, which may be everything."""
@@ -125,6 +149,7 @@ class SharedFolder:
 
         moment, listing = agreement.base
         self._latest = moment
+        self._steps = steps
         if aside := set_versions_aside(inventory, listing):
             self._say(f"files that are not part of the newest checkpoint were moved to {aside}")
         inventory.versions = [inventory.add_version(moment, listing)] if listing else []
