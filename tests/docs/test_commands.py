@@ -91,7 +91,7 @@ def check_python(arguments: list[str]) -> None:
     assert arguments[:3] == ["-m", "pip", "install"]
     target = re.fullmatch(r"\.(?:\[([\w,]+)\])?", arguments[-1])
     assert target, f"{arguments[-1]} is not this project"
-    assert set((target[1] or "all").split(",")) <= {*EXTRAS, "all", "dev"}
+    assert set((target[1] or "all").split(",")) <= {*EXTRAS, "all", "test", "dev"}
 
 
 def check_export(arguments: list[str]) -> None:
