@@ -30,7 +30,7 @@ spec:
       containers:
         - name: train
           image: your-image # built from the Dockerfile, whose entry point is `lasgd run`
-          args: ["--machines=1:4", --max-restarts=100, --sync=out, --, python, train.py, --output_dir, out]
+          args: ["--machines=1:4", --max-restarts=100, --sync=out, --, python, train.py, --output_dir, out, --gradient_accumulation_steps, "{12/ranks}"]
           envFrom: [{ secretRef: { name: train } }]
           resources:
             limits: { nvidia.com/gpu: 1 }
@@ -61,7 +61,7 @@ spec:
       containers:
         - name: train
           image: your-image # built from the Dockerfile, whose entry point is `lasgd run`
-          args: ["--join=train-first:29600", --sync=out, --, python, train.py, --output_dir, out]
+          args: ["--join=train-first:29600", --sync=out, --, python, train.py, --output_dir, out, --gradient_accumulation_steps, "{12/ranks}"]
           envFrom: [{ secretRef: { name: train } }]
           resources:
             limits: { nvidia.com/gpu: 1 }

@@ -26,4 +26,4 @@ run: |
   if [ -n "$FIRST" ]; then
     export LASGD_INVITATION="$FIRST:29600"
   fi
-  exec lasgd run --machines 1:4 --max-restarts 100 --sync out -- python train.py --output_dir out
+  exec lasgd run --machines 1:4 --max-restarts 100 --sync out -- python train.py --output_dir out --gradient_accumulation_steps "{12/ranks}"

@@ -14,6 +14,7 @@ from lasgd.commands.run import delimit_command
 from lasgd.commands.validation import check_settings, check_simulation
 from lasgd.errors import LasgdError
 from lasgd.lab.recipe.settings import TrainSettings
+from lasgd.launcher.ddp.placeholders import find_totals
 from lasgd.system.extras import EXTRAS
 from training_runs import Command, running
 
@@ -30,7 +31,11 @@ def check_lasgd(arguments: list[str]) -> None:
     """Parses and validates the options as the command does, but starts nothing."""
     if arguments[0] == "run":
         tokens = ["run", *delimit_command(arguments[1:])]
-        command = list(app.parse_args(tokens, exit_on_error=False, print_error=False)[1].args)
+        _, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
+        command = list(bound.args)
+        options = bound.kwargs.get("options")
+        if options and ":" in options.hosting.machines:
+            assert find_totals(command) or options.any_world_size
         if command[0] not in ("train.py", "--"):  # the reader's own program
             check_script(command)
         return

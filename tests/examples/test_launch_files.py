@@ -14,6 +14,7 @@ import pytest
 from example_diffs import EXAMPLES
 from lasgd.commands.app import app
 from lasgd.commands.run import RunOptions, delimit_command
+from lasgd.launcher.ddp.placeholders import find_totals
 from lasgd.launcher.ddp.stopping import MAX_WAIT_S
 from lasgd.launcher.ddp.worker_group import STOP_RULES
 from lasgd.network.messaging.secret import Secret
@@ -52,8 +53,11 @@ def parse(arguments: list[str]) -> RunOptions:
     tokens = ["run", *delimit_command(arguments[1:])]
     _, bound, _ = app.parse_args(tokens, exit_on_error=False, print_error=False)
     options = bound.kwargs["options"]
-    assert bound.args == ("--", "python", "train.py", "--output_dir", options.sync)
-    options.hosting.read_range()
+    assert bound.args[:5] == ("--", "python", "train.py", "--output_dir", options.sync)
+    minimum, maximum = options.hosting.read_range()
+    if maximum > minimum or options.join:
+        [total] = find_totals(bound.args)
+        assert all(total % machines == 0 for machines in range(minimum, maximum + 1))
     return options
 
 

@@ -47,6 +47,8 @@ class Job:
         self.timeout_s = TIMEOUT_S
         self._logs: list[tuple[int, Path]] = []
         self._options = options.split()
+        if re.search(r"--machines=\d+:", options) and "/ranks}" not in " ".join(command):
+            self._options.append("--any-world-size")  # these programs count steps, not epochs
         self._common = [*sync.split(), "--ranks=1", "--", *command]
         self._network = network
         self._address = network.rank_address(0) if network else "127.0.0.1"

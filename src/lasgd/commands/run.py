@@ -16,9 +16,9 @@ from cyclopts import Group, Parameter
 from lasgd.commands.options import FLATTEN
 from lasgd.errors import ConfigurationError, LasgdError, format_ranks
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
-from lasgd.launcher.ddp import ssh_hosts
+from lasgd.launcher.ddp import placeholders, ssh_hosts
 from lasgd.launcher.ddp.attempts import AttemptRegistry
-from lasgd.launcher.ddp.job import Job, JobRunner, check_command, exit_on_signal
+from lasgd.launcher.ddp.job import Job, JobRunner, check_command, count_ranks, exit_on_signal
 from lasgd.launcher.ddp.offers import RunSettings
 from lasgd.launcher.elastic import attach_check
 from lasgd.launcher.elastic.hosting import ANNOUNCE_AFTER_S, Lighthouse
@@ -51,10 +51,10 @@ RESTARTS_WITH_RANGE = 10
 _MACHINES = re.compile(r"\s*([0-9]{1,9})\s*(?::\s*([0-9]{1,9})\s*)?")
 
 _DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "wait", "timeout", "renew_invitation")
-_DDP_OPTIONS += ("sync",)
+_DDP_OPTIONS += ("sync", "any_world_size")
 _INVITATION_OPTIONS = ("join", "renew_invitation", *vars(LighthouseOptions()))
 _FLAGS = ("-h", "-m", "--module", "--keep-backend", "--allow-differences", "--renew-invitation")
-_FLAGS += ("--elastic", "--verbose", "--help")
+_FLAGS += ("--elastic", "--any-world-size", "--verbose", "--help")
 """The options that take no value."""
 
 _DDP = Parameter(group=Group("Options for DDP programs", sort_key=1))
@@ -68,7 +68,8 @@ class FirstMachineOptions(ListenerOptions):
 
     machines: str = "1"
     """Number of machines to wait for. With MIN:MAX, a DDP program restarts with as many as are
-    there, and admits further ones after a checkpoint."""
+    there, and admits further ones after a checkpoint. Its command then needs a placeholder that
+    keeps the total batch size, as in `--gradient_accumulation_steps {16/ranks}`."""
 
     def read_range(self) -> tuple[int, int]:
         """Returns the least and the largest number of machines. Raises ConfigurationError."""
@@ -110,6 +111,9 @@ class RunOptions:
     """Keep NCCL or Gloo between machines too. That needs a trusted network with open ports."""
     allow_differences: Annotated[bool, _DDP] = False
     """Start even if the machines have different scripts or arguments. Set it on the first one."""
+    any_world_size: Annotated[bool, _DDP] = False
+    """The program itself copes with a changing number of ranks, and needs no placeholder. Set it on
+    the first machine."""
     timeout: Annotated[float | None, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = None
     """Seconds after which an unresponsive machine counts as lost. Set it on the first machine.
     Default: 60 while a restart is possible, else the timeout of the program's process group."""
@@ -186,24 +190,13 @@ def _run_ddp(
     check_command(command)
     if options.sync is not None:
         check_folder(options.sync)
+    totals = placeholders.find_totals(command.words)
     hosts = ssh_hosts.parse_hosts(options.hosts)
     invitation = None if hosts else Invitation.given(options.join, options.hosting.address)
     if invitation is not None:
         outcome = JobRunner(job, invitation).wait_ended()
     else:
-        minimum, maximum = (len(hosts), len(hosts)) if hosts else options.hosting.read_range()
-        max_restarts = options.max_restarts
-        if max_restarts is None:
-            max_restarts = RESTARTS_WITH_RANGE if maximum > minimum else 0
-        settings = RunSettings(
-            minimum,
-            max_restarts,
-            options.timeout,
-            options.allow_differences,
-            extra_machines=maximum - minimum,
-            admits_machines=maximum > 1 and not hosts,
-        )
-        registry = AttemptRegistry(settings)
+        registry = AttemptRegistry(_read_settings(options, hosts, totals))
         invitation = _serve(options, join_command, registry, stack)
         if hosts:
             outcome = ssh_hosts.wait_ended(hosts, job, invitation, registry)
@@ -213,6 +206,37 @@ def _run_ddp(
     if outcome.message:
         report(outcome.message)
     return outcome.exit_code
+
+
+def _read_settings(
+    options: RunOptions, hosts: Sequence[str], totals: tuple[int, ...]
+) -> RunSettings:
+    """Returns what the first machine decides for all. Raises ConfigurationError."""
+    minimum, maximum = (len(hosts), len(hosts)) if hosts else options.hosting.read_range()
+    if totals and hosts:
+        # The GPUs of the hosts are not known yet.
+        placeholders.check_range(totals, minimum, maximum, options.ranks or 1, options.ranks)
+    elif totals:
+        placeholders.check_range(totals, minimum, maximum, count_ranks(options.ranks), None)
+    elif maximum > minimum and not options.any_world_size:
+        raise ConfigurationError(
+            f"--machines {minimum}:{maximum} would change the total batch size, so put a "
+            f"placeholder into the command, as in {placeholders.EXAMPLE}, or add --any-world-size "
+            "if the program itself copes with a changing number of ranks"
+        )
+    max_restarts = options.max_restarts
+    if max_restarts is None:
+        max_restarts = RESTARTS_WITH_RANGE if maximum > minimum else 0
+    return RunSettings(
+        minimum,
+        max_restarts,
+        options.timeout,
+        options.allow_differences,
+        extra_machines=maximum - minimum,
+        admits_machines=maximum > 1 and not hosts,
+        totals=totals,
+        allows_any_world_size=options.any_world_size,
+    )
 
 
 def _serve(

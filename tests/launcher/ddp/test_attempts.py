@@ -24,10 +24,13 @@ NOTICE = Outcome(143, "a machine has left", restarts=True, cause="notice")
 class Run:
     """Agents are numbers, and those that end in 0 belong to the first machine."""
 
-    def __init__(self, machines=2, restarts=0, extra=0, timeout_s=60):
+    def __init__(self, machines=2, restarts=0, extra=0, timeout_s=60, totals=(), ranks=None):
+        """`ranks` has those of each machine. Without it, the program copes with any number."""
         self.now_s = 0.0
         self.history = History()
-        settings = RunSettings(machines, restarts, timeout_s, extra_machines=extra)
+        self.ranks = ranks or range(1, 11)
+        settings = RunSettings(machines, restarts, timeout_s, extra_machines=extra, totals=totals)
+        settings = settings._replace(allows_any_world_size=ranks is None)
         self.service = AttemptRegistry(settings, lambda: self.now_s)
 
     def request(self, agent, version=PROTOCOL_VERSION, **fields) -> AttemptStatus:
@@ -40,7 +43,8 @@ class Run:
     def offer(self, agent, ticket="", command=(), **fields):
         index = agent % 10
         ticket = self.service.tickets[0] if index == 0 else ticket
-        offer = Offer(ticket, index + 1, f"host{index}:1", dict(command), False, str(index))
+        offer = Offer(ticket, self.ranks[index], f"host{index}:1", dict(command), False, str(index))
+        offer = offer._replace(totals=fields.pop("totals", self.service.settings.totals))
         return self.request(agent, offer=offer._replace(history=self.history), **fields)
 
     def join(self, agent, ticket="", **fields):
@@ -244,6 +248,39 @@ def test_a_spare_machine_waits_without_disturbing_the_job_and_ends_with_it():
     run.report(0, Outcome())
     run.report(1, Outcome())
     assert run.offer(2).outcome == Outcome(0, "the job has finished without this machine")
+
+
+def test_a_machine_waits_as_a_spare_until_the_ranks_divide_the_placeholder():
+    run = Run(1, restarts=1, extra=3, totals=(4,), ranks=[1, 1, 1, 1])
+    run.remember(FAILURE)
+    assert len(run.start(1, 0).ranks) == 2
+    run.train(0, 1, position=9)
+    run.offer(2)
+    assert run.train(0, 1, position=51, saved=50) is None and run.offer(2).is_waiting
+    run.offer(3)
+    assert run.train(0, 1, position=101, saved=100).cause == "arrival"
+    assert len(run.start(10, 11).ranks) == 4
+
+
+def test_a_first_start_is_refused_on_all_machines_once_they_are_there_and_do_not_divide():
+    run = Run(totals=(4,), ranks=[1, 2])
+    run.start(0, 1)
+    for agent in (0, 1):
+        code, message, *_ = run.offer(agent).outcome
+        assert code == 2 and "3 ranks cannot divide {4/ranks}" in message and "{6/ranks}" in message
+
+
+def test_a_replacement_with_other_ranks_waits_and_is_told_why():
+    run = Run(restarts=1, ranks=[1, 2, 1])
+    run.remember(FAILURE)
+    assert run.start(0, 1) is None and "has begun with 2 ranks" in run.offer(1).obstacle
+    assert list(run.start(0, 2).ranks) == ["host0", "host2"]
+
+
+def test_a_further_machine_needs_the_same_placeholders():
+    run = Run(restarts=1, totals=(6,))
+    run.start(0, 1)
+    assert "differ in their placeholders" in run.offer(2, totals=()).outcome.message
 
 
 def test_a_further_machine_with_another_command_is_refused_alone():

@@ -60,6 +60,21 @@ def test_machines_with_different_numbers_of_ranks_get_the_variables_of_torchrun(
     assert "<23011" in second.output and "accumulation by 1.5" in first.output
 
 
+def test_a_placeholder_is_divided_by_the_ranks_of_all_machines(run):
+    arguments = ["{6/ranks}", "{rank}"]
+    first = run(f"{FIRST} --ranks=2", "print(sys.argv[1:])", arguments)
+    first.wait_printed("--join")
+    machines = first, run(SECOND, arguments=arguments)
+    assert_ended(machines, 0)
+    assert all("['2', '{rank}']" in machine.output for machine in machines)
+
+
+def test_a_placeholder_is_divided_under_hosts(run):
+    machine = run("--hosts=localhost,localhost", "print(sys.argv[1:])", ["{6/ranks}"])
+    assert_ended([machine], 0)
+    assert machine.output.count("['3']") == 2
+
+
 def test_all_ranks_restart_and_all_machines_end_with_the_code_of_the_failed_rank(pair):
     code = "sys.exit(7) if os.getenv('RANK') == '1' else time.sleep(600)"
     machines = pair(code, "--max-restarts=1")

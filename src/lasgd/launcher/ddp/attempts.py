@@ -17,6 +17,7 @@ from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S
 from lasgd.launcher.control.machine_registry import Machine, MachineRegistry
 from lasgd.launcher.ddp.command_digests import find_differences
 from lasgd.launcher.ddp.history import History
+from lasgd.launcher.ddp.machine_selection import describe_mismatch, select_machines
 from lasgd.launcher.ddp.offers import (
     DEFAULT_TIMEOUT_S,
     REFUSED,
@@ -58,6 +59,7 @@ class _Attempt:
     history: History = field(default_factory=History)
     machines: dict[str, Machine[AttemptReport]] = field(default_factory=dict)  # by unique name
     offers: dict[str, Offer] = field(default_factory=dict)  # likewise
+    obstacle: str = ""  # why the machines that are there cannot start
     started_s: float = math.inf
     saved: int = 0  # the position of the latest complete checkpoint
     admits_after: int | None = None  # `saved` when a further machine has arrived
@@ -81,7 +83,6 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         self.tickets = [os.urandom(8).hex() for _ in range(settings.machines)]
         """A secret for each position in the order of the machines. Only the agents that this
         command starts get theirs, so a machine that joins by invitation cannot take rank 0."""
-        self._max_machines = settings.machines + settings.extra_machines
         self._run_id = os.urandom(8).hex()
         self._current = _Attempt(settings.timeout_s or DEFAULT_TIMEOUT_S)
         self._decided: _Attempt | None = None  # the latest attempt that has an outcome
@@ -150,7 +151,9 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         if self.outcome and (is_waiting or report.offer.history.starts):
             message = self.outcome.message or "the job has finished without this machine"
             return AttemptStatus(PROTOCOL_VERSION, self.outcome.exit_code, message)
-        return AttemptStatus(PROTOCOL_VERSION, is_waiting=is_waiting)
+        return AttemptStatus(
+            PROTOCOL_VERSION, is_waiting=is_waiting, obstacle=self._current.obstacle
+        )
 
     def _add(self, report: AttemptReport) -> Machine[AttemptReport]:
         self._arrived_s = self._now_s()
@@ -199,11 +202,20 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         return {key: offers[key] for key in sorted(offers, key=order) if key not in self._refusals}
 
     def _start_if_complete(self, attempt: _Attempt, now_s: float) -> None:
-        offers = dict(list(self._find_offers().items())[: self._max_machines])
+        offers = self._find_offers()
+        attempt.obstacle = ""
         if len(offers) < self.settings.machines or self._position(next(iter(offers.values()))):
             return
-        if len(offers) == self._max_machines or not self._expects_more(offers, now_s):
-            self._start(attempt, offers, now_s)
+        oldest = _longest_history(offers)
+        selected = select_machines(offers, self.settings, oldest.history)
+        if not selected:
+            mismatch = describe_mismatch(offers, self.settings, oldest.history)
+            attempt.obstacle = mismatch[:MAX_TEXT_LENGTH]
+            if len(offers) >= self.settings.max_machines and not oldest.history.starts:
+                self._waiting = set(offers)
+                self._decide(attempt, Outcome(REFUSED, mismatch))
+        elif len(selected) == self.settings.max_machines or not self._expects_more(offers, now_s):
+            self._start(attempt, selected, oldest, now_s)
 
     def _expects_more(self, offers: dict[str, Offer], now_s: float) -> bool:
         """Returns whether further machines are probably about to offer themselves."""
@@ -221,12 +233,18 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         if any(not machine.report.offer for machine in self._machines.values()):
             return True
         starts = _longest_history(offers).history.starts
-        if starts and len(offers) >= starts[-1].machines:
+        expected = starts[-1].machines if starts else self.settings.max_machines
+        if len(offers) >= expected:
             return False
         return now_s - self._arrived_s < LAST_CALL_S
 
-    def _start(self, attempt: _Attempt, offers: dict[str, Offer], now_s: float) -> None:
-        """Gives the machines their ranks, in the order of `offers`, whose keys are connections."""
+    def _start(
+        self, attempt: _Attempt, offers: dict[str, Offer], oldest: Offer, now_s: float
+    ) -> None:
+        """Gives the machines their ranks, in the order of `offers`, whose keys are connections.
+
+        The attempt continues the history of the offer `oldest`.
+        """
         names: dict[str, str] = {}
         for number, connection in enumerate(offers, start=1):
             name = self._machines[connection].report.host
@@ -236,7 +254,6 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         attempt.machines = {name: self._machines[connection] for connection, name in names.items()}
         attempt.offers = {name: offers[connection] for connection, name in names.items()}
         attempt.started_s = now_s
-        oldest = _longest_history(offers)
         attempt.history = oldest.history
         ranks = {name: offer.ranks for name, offer in attempt.offers.items()}
         contacts = {name: offer.contact for name, offer in attempt.offers.items() if offer.contact}
@@ -259,6 +276,8 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             return "--keep-backend. Give it to all machines or to none"
         if (first.contact is None) != (other.contact is None):
             return "--sync. Give it to all machines or to none"
+        if first.totals != other.totals:
+            return "their placeholders {TOTAL/ranks}. Give all machines the same ones"
         parts = find_differences(first.command, other.command)
         if not parts or self.settings.allows_differences:
             return ""
@@ -327,7 +346,7 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         self._waiting = set(offers)
         reports = [machine.report for machine in attempt.machines.values()]
         is_running = all(report.state == "running" for report in reports)
-        if not (offers and is_running and len(reports) < self._max_machines):
+        if not (offers and is_running and self._would_grow(attempt, offers)):
             attempt.admits_after = None
             return
         if attempt.admits_after is None:
@@ -336,6 +355,16 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             hosts = ", ".join(self._machines[connection].report.host for connection in offers)
             code = SHELL_SIGNAL_OFFSET + signal.SIGTERM
             self._decide(attempt, Outcome(code, f"{hosts} has arrived", True, "arrival"))
+
+    def _would_grow(self, attempt: _Attempt, waiting: dict[str, Offer]) -> bool:
+        """Returns whether a restart with the `waiting` machines would have more ranks."""
+        if len(attempt.machines) == self.settings.max_machines:
+            return False
+        members = {
+            attempt.machines[name].report.connection: each for name, each in attempt.offers.items()
+        }
+        selected = select_machines(members | waiting, self.settings, attempt.history)
+        return _count_ranks(selected) > _count_ranks(members)
 
     def _decide(self, attempt: _Attempt, outcome: Outcome) -> None:
         if attempt.outcome is not None:
@@ -357,6 +386,10 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
 def _is_stuck(attempt: _Attempt, outcome: Outcome) -> bool:
     repeats = attempt.history.count_repeats(outcome.exit_code, outcome.message)
     return not attempt.saved and repeats + 1 >= MAX_REPEATS
+
+
+def _count_ranks(offers: dict[str, Offer]) -> int:
+    return sum(offer.ranks for offer in offers.values())
 
 
 def _longest_history(offers: dict[str, Offer]) -> Offer:

@@ -5,7 +5,7 @@ Every machine keeps the history, so that it outlasts the loss of the first machi
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta
@@ -118,16 +118,22 @@ class History(NamedTuple):
             f"{', '.join(causes)}"
         )
 
-    def describe_next(self, ranks: Mapping[str, int]) -> str:
-        """Returns the line that begins a start, with the `ranks` of each machine by its name."""
+    def describe_next(self, ranks: Mapping[str, int], totals: Sequence[int]) -> str:
+        """Returns the line that begins a start, with the `ranks` of each machine by its name.
+
+        `totals` are those of the command's placeholders.
+        """
         total = sum(ranks.values())
         first, own = next(iter(ranks.items()))
         machines = ", ".join(f"{count} on {name}" for name, count in ranks.items())
+        shares = ", ".join(f"{{{each}/ranks}} is {each // total}" for each in dict.fromkeys(totals))
         if self.starts:
-            change = _describe_change(total, self.starts[-1].ranks, self.first_ranks)
+            change = shares or _describe_change(total, self.starts[-1].ranks, self.first_ranks)
             return (
                 f"start {self.length + 1} has {format_count(total, 'rank')}: {machines}. {change}"
             )
+        if shares:
+            return f"starting {format_count(total, 'rank')}: {machines}. {shares}"
         if len(ranks) == 1:
             return f"starting {format_count(total, 'rank')}. --machines or --hosts adds machines"
         return (

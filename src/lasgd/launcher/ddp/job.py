@@ -6,6 +6,7 @@ import os
 import signal
 import time
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
@@ -15,6 +16,7 @@ from lasgd.launcher.ddp.command_digests import digest_parts
 from lasgd.launcher.ddp.history import History
 from lasgd.launcher.ddp.offers import Assignment, AttemptReport, AttemptStatus, Offer, Outcome
 from lasgd.launcher.ddp.one_start import OneStart
+from lasgd.launcher.ddp.placeholders import fill, find_totals
 from lasgd.launcher.ddp.program_hooks import NESTED_LAUNCHER
 from lasgd.launcher.ddp.worker_group import Host, find_lasting_error, report_outcome, stopped
 from lasgd.launcher.network.invitation import Invitation
@@ -72,7 +74,8 @@ class JobRunner:
         self._name = ssh_name[:64]
         self._is_quiet = is_quiet
         self._address = address
-        self._ranks = job.ranks or max(1, len(visible_gpus()))
+        self._ranks = count_ranks(job.ranks)
+        self._totals = find_totals(job.command.words)
         self._parts = digest_parts(job.command.words, job.command.is_module)
         self._said = ""
         self._agent = os.urandom(8).hex()
@@ -134,8 +137,10 @@ class JobRunner:
             self._ended_s = time.perf_counter() - assignment.idle_s
         outcome = start.wait_prepared()
         if outcome is None:
-            self._say(assignment.history.describe_next(assignment.ranks))
-            outcome = start.wait_outcome(self._job.command, self._open_record(assignment))
+            self._say(assignment.history.describe_next(assignment.ranks, self._totals))
+            words = fill(self._job.command.words, sum(assignment.ranks.values()))
+            command = replace(self._job.command, words=words)
+            outcome = start.wait_outcome(command, self._open_record(assignment))
             if outcome.exit_code == 0 and start.were_independent:
                 self._say("the ranks ran independently, because none has called init_process_group")
         self._history = assignment.history.add(start.summarize(outcome, self._ended_s))
@@ -191,6 +196,7 @@ class JobRunner:
             self._folder.contact if self._folder else None,
             self._history,
             time.perf_counter() - self._ended_s,
+            self._totals,
         )
         own = first_report(AttemptReport, host=self._name, offer=offer)
         heartbeat = stack.enter_context(closing(Heartbeat(self._invitation, own, AttemptStatus)))
@@ -217,13 +223,18 @@ class JobRunner:
             if status.is_waiting and is_answered:
                 begin_s = now_s
                 self._say(
-                    "the job is running. If it has room, it admits this machine at a checkpoint"
+                    "the job is running. It admits this machine at a checkpoint, if it has room "
+                    "and can divide its batch among the new number of ranks"
                 )
             elif now_s - begin_s > wait_s:
-                problem = "the other machines have not joined, or are in another run"
+                problem = (
+                    status.obstacle or "the other machines have not joined, or are in another run"
+                )
                 if not is_answered:
                     problem = f"the first machine does not respond at {self._invitation.address}"
                 raise PeerError(f"after {wait_s:g} s, {problem}. Start all commands again")
+            elif now_s - begin_s > ANNOUNCE_AFTER_S and is_answered and status.obstacle:
+                self._say(f"waiting for up to {wait_s:g} s for further machines. {status.obstacle}")
             elif now_s - begin_s > ANNOUNCE_AFTER_S and is_answered:
                 self._say(f"waiting for up to {wait_s:g} s until all machines have joined")
             elif now_s - begin_s > ANNOUNCE_AFTER_S:
@@ -242,6 +253,11 @@ class JobRunner:
         if message != self._said and not self._is_quiet:
             self._said = message
             report(message)
+
+
+def count_ranks(requested: int | None) -> int:
+    """Returns the number of ranks on this machine, for the value of --ranks."""
+    return requested or max(1, len(visible_gpus()))
 
 
 def check_command(command: ProgramCommand) -> None:

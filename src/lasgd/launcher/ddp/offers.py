@@ -12,8 +12,17 @@ from msgspec import Meta
 from lasgd.launcher.control.heartbeat import ExitCode, MachineReport, RunStatus
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
 from lasgd.launcher.ddp.history import Cause, History
+from lasgd.launcher.ddp.placeholders import MAX_PLACEHOLDERS
 from lasgd.network.messaging.messenger import Contact
-from lasgd.network.messaging.protocol import Address, Count, Label, RandomId, Seconds
+from lasgd.network.messaging.protocol import (
+    Address,
+    Count,
+    Label,
+    PositiveCount,
+    RandomId,
+    Seconds,
+    Text,
+)
 
 MAX_LOCAL_RANKS = 256
 REFUSED = 2
@@ -26,6 +35,7 @@ RESTART_TIMEOUT_S = 60.0
 end by themselves are shorter, and a lost machine keeps all others idle for this long."""
 
 LocalRanks = Annotated[int, Meta(ge=1, le=MAX_LOCAL_RANKS)]
+Totals = Annotated[tuple[PositiveCount, ...], Meta(max_length=MAX_PLACEHOLDERS)]
 
 
 class RunSettings(NamedTuple):
@@ -41,6 +51,15 @@ class RunSettings(NamedTuple):
     """How many further machines a start takes if they are there."""
     admits_machines: bool = True
     """Whether machines can join by an invitation, which they cannot under --hosts."""
+    totals: Totals = ()
+    """The TOTAL of each placeholder {TOTAL/ranks} in the command."""
+    allows_any_world_size: bool = False
+    """Whether the user has stated that the program copes with a changing number of ranks."""
+
+    @property
+    def max_machines(self) -> int:
+        """The largest number of machines in a start."""
+        return self.machines + self.extra_machines
 
     def may_restart(self, history: History) -> bool:
         """Returns whether a start that follows `history` may be followed by another one."""
@@ -73,6 +92,8 @@ class Offer(NamedTuple):
     history: History = History()
     idle_s: Seconds = 0.0
     """The time since the last start in `history` has ended."""
+    totals: Totals = ()
+    """As in `RunSettings`, for this machine's command."""
 
 
 class Outcome(NamedTuple):
@@ -154,6 +175,8 @@ class AttemptStatus(RunStatus, frozen=True):
     """Only in the reply to an offer."""
     is_waiting: bool = False
     """In the reply to an offer, whether a running job may admit the machine later."""
+    obstacle: Text = ""
+    """In the reply to an offer, why the machines that are there cannot start."""
     admits: bool = False
     """Whether the next checkpoint ends the attempt, so that the registry must learn of it soon."""
     saved: Count = 0
