@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from lasgd.network.transport.gloo_process_group import release_process_group
+from lasgd.network.transport.gloo_process_group import GlooProcessGroup, release_process_group
 from training_runs import Command, running
 
 # Rank 1 never takes part, so the collective ends by its time-out of four seconds, on Gloo's thread,
@@ -60,3 +60,27 @@ def test_a_group_is_released_although_an_exit_handler_may_start_no_thread(monkey
     group = Mock()
     release_process_group([group])
     group.abort.assert_called_once_with()
+
+
+def test_a_thread_that_starts_a_collective_is_never_left_to_destroy_the_group():
+    """Gloo's destructor waits for the collective, which the other ranks may never join."""
+    destroyed_on = []
+
+    class Gloo:
+        def abort(self):
+            pass
+
+        def __del__(self):
+            destroyed_on.append(threading.current_thread().name)
+
+    group = GlooProcessGroup.__new__(GlooProcessGroup)
+    group._lock, group.gloo = threading.RLock(), Gloo()
+    leaving = threading.Thread(target=group.leave)
+
+    def leave_meanwhile(gloo):
+        leaving.start()
+        leaving.join(0.05)  # which is in vain if it waits for this call
+
+    group.start(leave_meanwhile, "a collective", timeout_s=1.0)
+    leaving.join()
+    assert destroyed_on == ["lasgd-release-group"]

@@ -152,6 +152,7 @@ class BackgroundAveraging:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
         self._say_first_line()
         self._hooks.remove()
+        self.averager.communicator.close()  # or the end of a pause would let it begin a round
         self.pauses.close()
         self.averager.close()
         if self.averager.override is not None:

@@ -83,6 +83,8 @@ class GlooProcessGroup:
         self.gloo: dist.ProcessGroupGloo | None = None
         """The underlying process group, or None after it has been closed."""
         self._has_left = False
+        # `start` holds it, so that its thread is never left with the last reference to the group.
+        self._lock = threading.RLock()
         keys = peers.wait_exchange(f"{name} keys", os.urandom(16), timeout_s)
         options = dist.ProcessGroupGloo._Options()  # pyright: ignore[reportAttributeAccessIssue]  the stubs lack it
         options._timeout = timedelta(seconds=timeout_s)
@@ -125,15 +127,16 @@ class GlooProcessGroup:
 
         If Gloo raises an error, closes the connections and raises PeerError.
         """
-        if self.gloo is None:
-            raise PeerError(f"{operation}: this rank has left the group")
         begin_s = time.perf_counter()
         try:
-            return collective(self.gloo)
+            with self._lock:
+                if self.gloo is not None:
+                    return collective(self.gloo)
         except RuntimeError as error:
             raise self.failure(
                 error, operation, time.perf_counter() - begin_s, timeout_s
             ) from error
+        raise PeerError(f"{operation}: this rank has left the group")
 
     def wait_all(
         self, works: list[dist.Work], operation: str, begin_s: float, timeout_s: float
@@ -192,8 +195,9 @@ class GlooProcessGroup:
         self._abort()
 
     def _abort(self) -> None:
-        gloo = self.gloo
-        self.gloo = None
+        with self._lock:
+            gloo = self.gloo
+            self.gloo = None
         if gloo is None:
             return
         # Closing the connections unblocks the ranks that wait for this one. If the training thread
