@@ -172,7 +172,11 @@ class OptimizerWatch:
 
     def _run_closure(self, closure: Callable[[], Any]) -> Any:
         self.is_in_step = False
-        loss = closure()
+        try:
+            loss = closure()
+        except BaseException:
+            self.is_stepping = False  # no post hook follows, and the program may save its model now
+            raise
         self._before_update()
         self.is_in_step = True
         return loss
