@@ -16,11 +16,11 @@ from simulated_devices import on_devices
 DTYPES = (torch.float16, torch.bfloat16, torch.float32, torch.float64)
 
 
-def assert_right_products(device, dtypes, product_dtype):
+def assert_right_products(device, dtypes, product_dtype, offset=1):
     """Returns the function that has computed them."""
-    sizes = [9 * BLOCK_ELEMENTS, 9 * BLOCK_ELEMENTS + 1, 20_000]
-    # The first element is left out, so that the addresses are aligned only to an element.
-    tensors = [torch.randn(1 + size).to(device, dtype)[1:] for dtype in dtypes for size in sizes]
+    sizes = [9 * BLOCK_ELEMENTS, 9 * BLOCK_ELEMENTS + offset, 20_000]
+    tensors = [torch.randn(offset + size).to(device, dtype) for dtype in dtypes for size in sizes]
+    tensors = [tensor[offset:] for tensor in tensors]
     vector = torch.randn(BLOCK_ELEMENTS, dtype=product_dtype)
     matrices = [each for tensor in tensors for each in block_products._as_blocks(tensor.cpu())]
     expected = torch.cat([matrix.double() for matrix in matrices]) @ vector.double()
@@ -37,8 +37,9 @@ def assert_right_products(device, dtypes, product_dtype):
 
 
 @on_devices("cpu", "cuda", "mps")
-def test_the_products_are_right_for_any_size_alignment_and_mix_of_dtypes(device):
-    write_products = assert_right_products(device, DTYPES[:3], torch.float32)
+@pytest.mark.parametrize("offset", [0, 1])
+def test_the_products_are_right_for_any_size_alignment_and_mix_of_dtypes(device, offset):
+    write_products = assert_right_products(device, DTYPES[:3], torch.float32, offset)
     uses_kernel = isinstance(write_products.__self__, block_products._AddressedBlocks)
     assert uses_kernel == (device.type == "cuda")
 
@@ -80,10 +81,12 @@ def compile_kernel():
 
     signature = {"addresses": "*i64", "vector": "*fp32", "products": "*fp32", "count": "i32"}
     for dtype in DTYPES[1:3]:
-        constants = {"DTYPE": triton_products.DTYPES[dtype], "COLUMNS": BLOCK_ELEMENTS, "ROWS": 8}
+        constants = {"ALIGNMENT": 16, "DTYPE": triton_products.DTYPES[dtype]}
+        constants |= {"COLUMNS": BLOCK_ELEMENTS, "ROWS": triton_products.ROWS}
         signature |= dict.fromkeys(constants, "constexpr")
         source = triton.compiler.ASTSource(triton_products.multiply_blocks, signature, constants)
-        assert triton.compile(source, target=GPUTarget("cuda", 80, 32)).asm["cubin"]
+        compiled = triton.compile(source, target=GPUTarget("cuda", 80, 32))
+        assert compiled.asm["cubin"] and "ld.global.v4" in compiled.asm["ptx"]
 
 
 @pytest.mark.slow

@@ -48,6 +48,7 @@ It is still easier than a real device in these ways:
   that is resized to nothing, as by FSDP, keeps its values.
 - Kernels: they are the CPU's, so none is missing, nondeterministic or limited to 32-bit indices.
   There is no TF32, compiler, fused attention or asynchronous error.
+- Missing: pinning in C++, and so `find_unused_parameters`, and the collectives of objects.
 - Processes: a forked child may use the device, and so may a thread while the process exits.
 """
 

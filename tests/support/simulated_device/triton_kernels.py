@@ -24,11 +24,13 @@ def register() -> None:
     module.launch = launch
 
 
-def launch(addresses: Tensor, dtype: torch.dtype, vector: Tensor, products: Tensor) -> None:
+def launch(addresses: Tensor, alignment: int, dtype: torch.dtype, vector: Tensor, products: Tensor):
     if not settings.has_triton:
         raise RuntimeError("Failed to find C compiler")
     if any(tensor.is_cpu for tensor in (addresses, vector, products)):
         raise ValueError("Pointer argument cannot be accessed from Triton (cpu tensor?)")
+    if (memory.on_host(addresses) % alignment).any():
+        raise RuntimeError("CUDA error: misaligned address")
     hazard_log.note_use()
     site = costs.call_site()
     matrices = _find_matrices(memory.on_host(addresses).numpy(), dtype, len(vector))

@@ -18,6 +18,8 @@ from torch import Tensor
 from lasgd.system import devices
 
 BLOCK_ELEMENTS = 1024
+LOAD_BYTES = 16
+"""The widest load of a GPU's thread, which needs an aligned address."""
 
 CPU_BATCH_ELEMENTS = 2**17
 GPU_BATCH_ELEMENTS = 2**23
@@ -92,17 +94,19 @@ class _AddressedBlocks:
     def __init__(self, matrices: Sequence[Tensor], vector: Tensor):
         self._vector = vector
         self._matrices = matrices  # which keeps their memory from being freed
-        self._tables: list[tuple[torch.dtype, Tensor]] = []
+        self._tables: list[tuple[Tensor, int, torch.dtype]] = []
         for dtype, alike in itertools.groupby(matrices, lambda matrix: matrix.dtype):
-            addresses = torch.from_numpy(np.concatenate(list(map(_read_addresses, alike))))
-            self._tables.append((dtype, devices.to_device(addresses, vector.device)))
-        self._rows = [len(addresses) for _, addresses in self._tables]
+            addresses = np.concatenate(list(map(_read_addresses, alike)))
+            alignment = dtype.itemsize if (addresses % LOAD_BYTES).any() else LOAD_BYTES
+            on_device = devices.to_device(torch.from_numpy(addresses), vector.device)
+            self._tables.append((on_device, alignment, dtype))
+        self._rows = [len(addresses) for addresses, *_ in self._tables]
 
     def write_products(self, products: Tensor) -> None:
         from lasgd.averaging.model import triton_products
 
-        for (dtype, addresses), part in zip(self._tables, products.split(self._rows), strict=True):
-            triton_products.launch(addresses, dtype, self._vector, part)
+        for table, part in zip(self._tables, products.split(self._rows), strict=True):
+            triton_products.launch(*table, self._vector, part)
 
 
 def _read_addresses(matrix: Tensor) -> np.ndarray:

@@ -20,12 +20,17 @@ DTYPES = {
 }
 
 
-def launch(addresses: Tensor, dtype: torch.dtype, vector: Tensor, products: Tensor) -> None:
-    """Multiplies `vector` with the block of `dtype` at each of the `addresses`, into `products`."""
+def launch(
+    addresses: Tensor, alignment: int, dtype: torch.dtype, vector: Tensor, products: Tensor
+) -> None:
+    """Multiplies `vector` with the block of `dtype` at each of the `addresses`, into `products`.
+
+    All addresses are multiples of `alignment`, which is the size of the kernel's loads.
+    """
     count = len(addresses)
     with torch.cuda.device_of(vector):
         multiply_blocks[(triton.cdiv(count, ROWS),)](
-            addresses, vector, products, count, DTYPES[dtype], len(vector), ROWS
+            addresses, vector, products, count, alignment, DTYPES[dtype], len(vector), ROWS
         )
 
 
@@ -35,6 +40,7 @@ def multiply_blocks(
     vector: tl.tensor,
     products: tl.tensor,
     count: tl.tensor,
+    ALIGNMENT: tl.constexpr,
     DTYPE: tl.constexpr,
     COLUMNS: tl.constexpr,
     ROWS: tl.constexpr,
@@ -44,6 +50,7 @@ def multiply_blocks(
     columns = tl.arange(0, COLUMNS)
     # The last program reads the last block again in place of those that do not exist.
     begins = tl.load(addresses + tl.minimum(rows, count - 1)).to(tl.pointer_type(DTYPE))
+    begins = tl.multiple_of(begins, ALIGNMENT)
     factors = tl.load(vector + columns)
     values = tl.load(begins[:, None] + columns[None, :]).to(factors.dtype)  # (ROWS, COLUMNS)
     tl.store(products + rows, tl.sum(values * factors[None, :], axis=1), mask=rows < count)

@@ -132,6 +132,7 @@ def _in_memory_order(tensor: Tensor) -> Tensor:
 class _Comparison(NamedTuple):
     source: Fingerprinter
     values: devices.HostCopy  # (3, entries): before the latest step, after it, and at the check
+    inputs: list[Tensor]  # kept for the GPU, which may read them on another stream than their own
 
 
 class Write(NamedTuple):
@@ -210,8 +211,8 @@ class WriteDetector:
         return [version for slot, version in versions if slot.section is not Section.BUFFER]
 
     def _begin_comparison(self, before: Tensor, after: Tensor) -> _Comparison:
-        values = torch.stack([self._before_step, before, after])
-        return _Comparison(self._fingerprinter, devices.HostCopy(values))
+        inputs = [self._before_step, before, after]
+        return _Comparison(self._fingerprinter, devices.HostCopy(torch.stack(inputs)), inputs)
 
     def _wait_compared(self, comparison: _Comparison) -> list[TensorSlot]:
         changed = comparison.source.find_changed(*comparison.values.wait().numpy()[1:])
