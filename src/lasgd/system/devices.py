@@ -269,8 +269,10 @@ def can_pin_memory() -> bool:
 
 
 def create_stream(device: torch.device) -> Any:
-    """Returns a new stream."""
-    return _module(device).Stream(device)
+    """Returns a stream for background work."""
+    # PyTorch hands out the streams of a pool in turn. A program would sooner or later get the same
+    # one, and might capture it in a graph. Those of high priority have a pool of their own.
+    return _module(device).Stream(device, priority=-1)
 
 
 def current_stream(device: torch.device) -> Any:

@@ -2,7 +2,7 @@
 
 A capture in the default mode forbids all threads to query an event, wait for a stream or allocate,
 and fails if one does. CUDA lets each thread exempt itself from the captures of the others. That is
-safe for lasgd's threads, because they never use a stream that is being captured.
+safe for lasgd's threads, because they use streams of their own.
 """
 
 from __future__ import annotations
