@@ -79,6 +79,11 @@ class Counter:
     now = Moment(100, (100,))
     count = 0
 
+    other_threads = 0
+
+    def report_other_thread(self):
+        self.other_threads += 1
+
     def wait_mean(self, is_shared):
         self.count += 1
 
@@ -155,7 +160,16 @@ def test_training_other_models_and_other_threads_do_not_look(watched):
     thread = threading.Thread(target=model.state_dict)
     thread.start()
     thread.join()
-    assert counter.count == 0
+    assert counter.count == 0 and counter.other_threads >= 1
+
+
+def test_a_deferred_action_precedes_a_direct_use_of_a_parameter():
+    model, layer, read_attribute = Model(), nn.Linear(2, 2), nn.Module.__getattr__
+    looks = Looks([model], Counter(), TrainingThread())
+    looks.defer(looks.close)
+    assert looks.watches(model)
+    assert layer.weight.shape == (2, 2)
+    assert not looks.watches(model) and nn.Module.__getattr__ is read_attribute
 
 
 def test_calling_a_layer_at_any_depth_is_a_look():

@@ -62,6 +62,12 @@ class TrainingThread:
         """Whether it is the `calling_thread`. That is never so in a forked process."""
         return calling_thread() is self._find() and os.getpid() == self._process_id
 
+    @property
+    def is_other_calling(self) -> bool:
+        """Whether the `calling_thread` is another thread of the same process."""
+        is_other = calling_thread() not in (None, self._find())
+        return is_other and os.getpid() == self._process_id
+
     def read_frame(self) -> FrameType | None:
         """Returns the innermost frame of its call stack."""
         return _read_frames().get(self._find())

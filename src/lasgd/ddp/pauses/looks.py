@@ -80,6 +80,9 @@ class Pauser(Protocol):
     def wait_mean(self, is_shared: bool) -> None:
         """Gives the model the mean, unless it has it."""
 
+    def report_other_thread(self) -> None:
+        """Says that another thread than the training thread has looked."""
+
 
 class Place:
     """When one line of the program has looked, through the same calls."""
@@ -122,7 +125,8 @@ class Looks:
         self.is_inside = False
         """True within a look or a forward pass, whose weights must stay as they are."""
         self.deferred: Callable[[], None] | None = None
-        """What the training thread calls before it looks at any module, or frees cached memory."""
+        """What the training thread calls before it uses any module, or frees cached memory."""
+        self._read_attribute = nn.Module.__getattr__
         self._pauser = pauser
         self._thread = thread
         # One line may train with gradients, and validate without them.
@@ -150,24 +154,42 @@ class Looks:
             if next(child.parameters(), None) is not None:  # an activation reads no weights
                 self._watch_calls(child, Look.ALONE)
 
+    def defer(self, action: Callable[[], None]) -> None:
+        """Sets `deferred`. A finalizer may call it."""
+        self.deferred = action
+        # This finds a direct use of a parameter, but would slow down a training.
+        nn.Module.__getattr__ = _freeing(self._read_attribute)
+
     def close(self) -> None:
         """Stops watching."""
         global _current
         _current = None
+        if self.deferred:
+            nn.Module.__getattr__ = self._read_attribute
         for module in self._called:
             if isinstance(call := vars(module).get("_compiled_call_impl"), _Call):
                 vars(module)["_compiled_call_impl"] = call.compiled
 
     def watches(self, module: nn.Module | None) -> bool:
         """Returns whether a call concerns a watched model, or None any, on the training thread."""
+        return self.concerns(module) and self._is_on_training_thread()
+
+    def concerns(self, module: nn.Module | None) -> bool:
+        """Like `watches`, but on any thread."""
         if self.is_inside or _current is not self:
             return False
         if module is not None and module not in self._modules:
             # A DDP wrapper or an engine stands for the model in it.
             inner = vars(module).get("_modules", {}).get("module")
-            if inner is None or inner not in self._modules:
-                return False
-        return self._is_on_training_thread()
+            return inner is not None and inner in self._modules
+        return True
+
+    @torch._disable_dynamo
+    def note_unwatched(self, module: nn.Module | None, look: Look) -> None:
+        """Tells the user if only its thread keeps an evaluation or a save from pausing."""
+        is_whole = look in (Look.ALONE, Look.SHARED)
+        if is_whole and self.concerns(module) and self._thread.is_other_calling:
+            self._pauser.report_other_thread()
 
     @torch._disable_dynamo
     def _is_on_training_thread(self) -> bool:
@@ -204,7 +226,10 @@ def begin(module: nn.Module | None, look: Look) -> Looks | None:
     if _current is not None and _current.deferred:
         _wait_deferred()
     looks = _current
-    if looks is None or not looks.watches(module):
+    if looks is None:
+        return None
+    if not looks.watches(module):
+        looks.note_unwatched(module, look)
         return None
     looks.is_inside = True
     try:
@@ -256,7 +281,7 @@ def _replace_methods() -> None:
     for module in (torch.accelerator, torch.cuda, torch.mps, torch.xpu):
         replace(module, "empty_cache", _freeing)
     # A compiled wrapper then compiles the module's own forward pass, as it does without lasgd.
-    for function in (_Call.__call__, begin, end, Looks.watches):
+    for function in (_Call.__call__, begin, end, Looks.watches, Looks.concerns):
         torch._dynamo.eval_frame.skip_code(function.__code__)
 
 
@@ -305,11 +330,12 @@ def _pruning(original: Any) -> Any:
 
 def _freeing(original: Callable) -> Callable:
     @functools.wraps(original)
-    def empty_cache() -> None:
-        _wait_deferred()
-        original()
+    def call(*args: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            _wait_deferred()
+        return original(*args)
 
-    return empty_cache
+    return call
 
 
 def reading(original: Callable) -> Callable:

@@ -152,8 +152,13 @@ class Pauses:
         self.board.close()
 
     def defer(self, action: Callable[[], None]) -> None:
-        """Makes the training thread call `action` before each look. Any thread may call it."""
-        self._looks.deferred = action
+        """Makes the training thread call `action` before it uses a module. Thread-safe."""
+        self._looks.defer(action)
+
+    def report_other_thread(self) -> None:
+        """Says that a look has got no pause, since it may run beside a step. Thread-safe."""
+        if not self._has_mean:
+            self._report("it does so on another thread than the one that trains")
 
     # A pause
 
