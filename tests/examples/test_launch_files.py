@@ -13,7 +13,8 @@ import pytest
 
 from example_diffs import EXAMPLES
 from lasgd.commands.app import app
-from lasgd.commands.run import RunOptions, delimit_command
+from lasgd.commands.run import delimit_command
+from lasgd.commands.run_options import RunOptions
 from lasgd.launcher.ddp.placeholders import find_totals
 from lasgd.launcher.ddp.stopping import MAX_WAIT_S
 from lasgd.launcher.ddp.worker_group import STOP_RULES

@@ -50,7 +50,7 @@ class Job:
         if re.search(r"--machines=\d+:", options) and "/ranks}" not in " ".join(command):
             self._options.append("--any-world-size")  # these programs count steps, not epochs
         self._common = [*sync.split(), "--ranks=1", "--", *command]
-        self._network = network
+        self.network = network
         self._address = network.rank_address(0) if network else "127.0.0.1"
         with reserve_port() as self._port:
             pass
@@ -72,7 +72,7 @@ class Job:
             own = [f"--join={self._address}:{self._port}"]
             if host == 0:
                 own = [f"--bind={self._address}", f"--port={self._port}", *self._options]
-            prefix = self._network.command_prefix(host) if self._network else []
+            prefix = self.network.command_prefix(host) if self.network else []
             # A test that runs in the background would pass on that it ignores Ctrl-C.
             python = ["env", "--default-signal=INT", sys.executable]
             words = [*prefix, *python, "-m", "lasgd", "run", *own, *self._common]

@@ -7,36 +7,43 @@ import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Literal
-
-from cyclopts import Group, Parameter
+from typing import Annotated
 
 from lasgd.commands.options import FLATTEN
+from lasgd.commands.run_advice import format_join_command, report_continuation
+from lasgd.commands.run_options import (
+    RunOptions,
+    check_options,
+    read_settings,
+    read_shutdown_timeout_s,
+)
 from lasgd.errors import ConfigurationError, LasgdError, format_ranks
-from lasgd.launcher.control.machine_registry import MAX_MACHINES
 from lasgd.launcher.ddp import placeholders, ssh_hosts
 from lasgd.launcher.ddp.attempts import AttemptRegistry
-from lasgd.launcher.ddp.job import Job, JobRunner, check_command, count_ranks, exit_on_signal
-from lasgd.launcher.ddp.offers import RunSettings
+from lasgd.launcher.ddp.job import (
+    Job,
+    JobRunner,
+    check_command,
+    exit_on_signal,
+    wait_serving,
+)
 from lasgd.launcher.elastic import attach_check
 from lasgd.launcher.elastic.hosting import ANNOUNCE_AFTER_S, Lighthouse
 from lasgd.launcher.elastic.local_ranks import ElasticAgent
 from lasgd.launcher.network.invitation import INVITATION, PROMPT, Invitation
-from lasgd.launcher.network.listener import LighthouseOptions, Listener, ListenerOptions
+from lasgd.launcher.network.listener import Listener
 from lasgd.launcher.processes.gpus import visible_gpus
 from lasgd.launcher.processes.program_command import ProgramCommand
 from lasgd.launcher.processes.supervisor import RankCommand, RankExit, SupervisorResult
 from lasgd.launcher.sync.shared_folder import check_folder
 from lasgd.network.messaging.interfaces import LOOPBACK
-from lasgd.network.messaging.protocol import MAX_SECONDS
 from lasgd.network.messaging.secret import Secret, private_folder
 from lasgd.network.messaging.store_server import StoreServer
 from lasgd.system.interrupts import signal_handler
 from lasgd.system.output import QUIET, fail_safe_output, print_error, print_line, report
 from lasgd.system.signals import STOP_SIGNALS
-from lasgd.system.terminal import portable_path, quote_command
 
 HELP = (
     "Run a DistributedDataParallel program on several machines, like torchrun.\n\nIt starts one "
@@ -45,92 +52,9 @@ HELP = (
     "of them through SSH. A script that calls lasgd.attach needs --elastic."
 )
 USAGE = "Usage: lasgd run [OPTIONS] [--] COMMAND [ARGUMENTS]"
-MIN_TIMEOUT_S = 5.0
-RESTARTS_WITH_RANGE = 10
-
-_MACHINES = re.compile(r"\s*([0-9]{1,9})\s*(?::\s*([0-9]{1,9})\s*)?")
-
-_DDP_OPTIONS = ("hosts", "keep_backend", "allow_differences", "wait", "timeout", "renew_invitation")
-_DDP_OPTIONS += ("sync", "any_world_size")
-_INVITATION_OPTIONS = ("join", "renew_invitation", *vars(LighthouseOptions()))
 _FLAGS = ("-h", "-m", "--module", "--keep-backend", "--allow-differences", "--renew-invitation")
 _FLAGS += ("--elastic", "--any-world-size", "--verbose", "--help")
 """The options that take no value."""
-
-_DDP = Parameter(group=Group("Options for DDP programs", sort_key=1))
-_ELASTIC = Parameter(group=Group("Options for scripts that call lasgd.attach", sort_key=2))
-_FIRST_MACHINE = Parameter(name="*", group=Group("Options of the first machine", sort_key=3))
-
-
-@dataclass(frozen=True, kw_only=True)
-class FirstMachineOptions(ListenerOptions):
-    """The command-line options that only the first machine needs."""
-
-    machines: str = "1"
-    """Number of machines to wait for. With MIN:MAX, a DDP program restarts with as many as are
-    there, and admits further ones after a checkpoint. Its command then needs a placeholder that
-    keeps the total batch size, as in `--gradient_accumulation_steps {16/ranks}`."""
-
-    def read_range(self) -> tuple[int, int]:
-        """Returns the least and the largest number of machines. Raises ConfigurationError."""
-        if match := _MACHINES.fullmatch(self.machines):
-            minimum, maximum = int(match[1]), int(match[2] or match[1])
-            if 1 <= minimum <= maximum <= MAX_MACHINES:
-                return minimum, maximum
-        raise ConfigurationError(
-            f"--machines should be at least 1 and at most {MAX_MACHINES}, as in 2 or in the range "
-            f"1:4, got {self.machines!r}"
-        )
-
-    def for_lighthouse(self) -> LighthouseOptions:
-        """Returns the same options with the least number of machines."""
-        values: dict[str, Any] = vars(self) | {"machines": self.read_range()[0]}
-        return LighthouseOptions(**values)
-
-
-@dataclass(frozen=True, kw_only=True)
-class RunOptions:
-    """The command-line options of `lasgd run`."""
-
-    module: Annotated[bool, Parameter(alias="-m")] = False
-    """Run COMMAND as a module, like `python -m`."""
-    join: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None
-    """Invitation, or a file that holds it. `--join -- COMMAND` prompts for the invitation. Default:
-    $LASGD_INVITATION."""
-    ranks: Annotated[int | None, Parameter(alias=("--nproc-per-node", "--nproc_per_node"))] = None
-    """Number of processes to start. Default: one per GPU, or 1."""
-    max_restarts: int | None = None
-    """Maximum number of restarts of all ranks (default: 0, or 10 with --machines MIN:MAX), or of
-    single lost ranks with --elastic (default: 10)."""
-    sync: Annotated[str | None, _DDP, Parameter(metavar="FOLDER")] = None
-    """Folder of the program's checkpoints. They are copied between the machines, so that each has
-    the newest complete one at every start. Give it on all machines."""
-    hosts: Annotated[str | None, _DDP] = None
-    """Comma-separated hosts on which SSH starts the command, in the same folder and environment."""
-    keep_backend: Annotated[bool, _DDP] = False
-    """Keep NCCL or Gloo between machines too. That needs a trusted network with open ports."""
-    allow_differences: Annotated[bool, _DDP] = False
-    """Start even if the machines have different scripts or arguments. Set it on the first one."""
-    any_world_size: Annotated[bool, _DDP] = False
-    """The program itself copes with a changing number of ranks, and needs no placeholder. Set it on
-    the first machine."""
-    timeout: Annotated[float | None, _DDP, Parameter(env_var="LASGD_DDP_TIMEOUT_S")] = None
-    """Seconds after which an unresponsive machine counts as lost. Set it on the first machine.
-    Default: 60 while a restart is possible, else the timeout of the program's process group."""
-    wait: Annotated[float, _DDP] = 900.0
-    """Seconds to wait for the other machines at the start, and for a replacement at a restart."""
-    renew_invitation: Annotated[bool, _DDP] = False
-    """Make a new invitation on the first machine. Otherwise the old one stays valid until it has
-    not been used for a week."""
-    elastic: Annotated[bool, _ELASTIC] = False
-    """The script calls lasgd.attach. Machines may join and leave at any time."""
-    within_node: Annotated[Literal["async", "sync"] | None, _ELASTIC] = None
-    """`sync` gives this machine's processes one group, for DDP. Implies --elastic."""
-    verbose: Annotated[bool, _ELASTIC] = False
-    """Also print how the machines are averaged."""
-    hosting: Annotated[FirstMachineOptions, _FIRST_MACHINE] = field(
-        default_factory=FirstMachineOptions
-    )
 
 
 def delimit_command(tokens: Sequence[str]) -> list[str]:
@@ -174,8 +98,8 @@ def _run(options: RunOptions, arguments: Sequence[str], stack: ExitStack) -> int
             "the invitation belongs before the script: lasgd run --join INVITATION SCRIPT"
         )
     command = ProgramCommand(words, options.module)
-    _check_options(options)
-    join_command = _join_command(options, arguments)
+    check_options(options)
+    join_command = format_join_command(options, arguments)
     if options.elastic:
         return _run_elastic(options, command, join_command, stack)
     stack.enter_context(signal_handler(exit_on_signal, STOP_SIGNALS))
@@ -186,57 +110,41 @@ def _run_ddp(
     options: RunOptions, command: ProgramCommand, join_command: str, stack: ExitStack
 ) -> int:
     """Runs a DDP program on the --hosts, or on this machine as one of several."""
-    job = Job(command, options.ranks, options.wait, options.keep_backend, options.sync)
+    shutdown_s = read_shutdown_timeout_s(options)
+    job = Job(command, options.ranks, options.wait, options.keep_backend, options.sync, shutdown_s)
     check_command(command)
     if options.sync is not None:
         check_folder(options.sync)
     totals = placeholders.find_totals(command.words)
     hosts = ssh_hosts.parse_hosts(options.hosts)
     invitation = None if hosts else Invitation.given(options.join, options.hosting.address)
-    if invitation is not None:
-        outcome = JobRunner(job, invitation).wait_ended()
-    else:
-        registry = AttemptRegistry(_read_settings(options, hosts, totals))
+    registry = None
+    if invitation is None:
+        registry = AttemptRegistry(read_settings(options, hosts, totals))
         invitation = _serve(options, join_command, registry, stack)
-        if hosts:
+
+    runner = None
+    has_succeeded = False
+    try:
+        if registry and hosts:
             outcome = ssh_hosts.wait_ended(hosts, job, invitation, registry)
         else:
-            outcome = JobRunner(job, invitation, registry.tickets[0]).wait_ended()
+            runner = JobRunner(job, invitation, registry.tickets[0] if registry else "")
+            outcome = runner.wait_ended()
+        if registry and runner:
             stack.callback(registry.wait_informed)
+            wait_serving(registry, outcome, options.wait)
+        has_succeeded = outcome.exit_code == 0
+    finally:
+        # Errors and signals end a job too. The last line is left for the cause.
+        settings = runner.settings if runner else None
+        if registry and registry.has_started:
+            settings = registry.settings
+        if settings and not has_succeeded:
+            report_continuation(options, command.words, settings, has_joined=registry is None)
     if outcome.message:
         report(outcome.message)
     return outcome.exit_code
-
-
-def _read_settings(
-    options: RunOptions, hosts: Sequence[str], totals: tuple[int, ...]
-) -> RunSettings:
-    """Returns what the first machine decides for all. Raises ConfigurationError."""
-    minimum, maximum = (len(hosts), len(hosts)) if hosts else options.hosting.read_range()
-    if totals and hosts:
-        # The GPUs of the hosts are not known yet.
-        placeholders.check_range(totals, minimum, maximum, options.ranks or 1, options.ranks)
-    elif totals:
-        placeholders.check_range(totals, minimum, maximum, count_ranks(options.ranks), None)
-    elif maximum > minimum and not options.any_world_size:
-        raise ConfigurationError(
-            f"--machines {minimum}:{maximum} would change the total batch size, so put a "
-            f"placeholder into the command, as in {placeholders.EXAMPLE}, or add --any-world-size "
-            "if the program itself copes with a changing number of ranks"
-        )
-    max_restarts = options.max_restarts
-    if max_restarts is None:
-        max_restarts = RESTARTS_WITH_RANGE if maximum > minimum else 0
-    return RunSettings(
-        minimum,
-        max_restarts,
-        options.timeout,
-        options.allow_differences,
-        extra_machines=maximum - minimum,
-        admits_machines=maximum > 1 and not hosts,
-        totals=totals,
-        allows_any_world_size=options.any_world_size,
-    )
 
 
 def _serve(
@@ -291,48 +199,6 @@ def _run_elastic(
     with ranks.supervisor as supervisor:
         outcome = supervisor.wait_ended()
     return _finish(ranks, outcome)
-
-
-def _check_options(options: RunOptions) -> None:
-    if (options.ranks is not None and options.ranks < 1) or (options.max_restarts or 0) < 0:
-        raise ConfigurationError("--ranks should be at least 1, and --max-restarts at least 0")
-    if not 0 <= options.wait <= MAX_SECONDS:
-        raise ConfigurationError(f"--wait should be a number of seconds, got {options.wait:g}")
-    if options.timeout is not None and not MIN_TIMEOUT_S <= options.timeout <= MAX_SECONDS:
-        raise ConfigurationError(
-            f"--timeout should be a number of seconds from {MIN_TIMEOUT_S:g} on"
-        )
-    minimum, maximum = options.hosting.read_range()
-    if options.elastic and maximum > minimum:
-        raise ConfigurationError(
-            "--elastic admits machines at any time, so --machines needs only the number to wait for"
-        )
-    values = vars(options) | vars(options.hosting)
-    defaults = vars(RunOptions()) | vars(FirstMachineOptions())
-    for option, excluded in (("elastic", _DDP_OPTIONS), ("hosts", _INVITATION_OPTIONS)):
-        for name in excluded:
-            if values[option] and values[name] != defaults[name]:
-                other = name.replace("_", "-")
-                if name == "timeout":
-                    other += " or LASGD_DDP_TIMEOUT_S"
-                raise ConfigurationError(f"--{option} cannot be combined with --{other}")
-
-
-def _join_command(options: RunOptions, arguments: Sequence[str]) -> str:
-    """Returns the command for the other machines, with {} in the place of the invitation."""
-    prefix = []
-    if options.elastic:
-        prefix.append("--elastic")
-    if options.within_node == "sync":
-        prefix += ["--within-node", "sync"]
-    if options.keep_backend:
-        prefix.append("--keep-backend")
-    if options.sync is not None:
-        prefix += ["--sync", portable_path(options.sync)]
-    if options.module:
-        prefix.append("-m")
-    words = quote_command([*prefix, *map(portable_path, arguments)])
-    return f"lasgd run --join {{}} {words}"
 
 
 def _finish(ranks: ElasticAgent, outcome: SupervisorResult) -> int:

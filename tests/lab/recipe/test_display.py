@@ -7,6 +7,7 @@ from rich.console import Console
 
 from lasgd.lab.recipe import display as live
 from lasgd.lab.recipe.display import print_summary
+from lasgd.records.folder.job_state import CheckpointState, JobState, write_job_state
 from lasgd.records.folder.run_info import write_run
 from run_states import record, write_state
 
@@ -41,6 +42,33 @@ def test_a_terminal_gets_a_table_of_the_first_ranks(tmp_path, monkeypatch):
         and "relay, 8.00 Mbit/s, 20 ms" in text
         and "and 3 more ranks" in text
     )
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+@pytest.mark.parametrize(
+    ("checkpoint", "line"),
+    [
+        (None, "no complete checkpoint yet"),
+        (CheckpointState(1200, 600.0, 1), "step 1,200, 10.0 min old, only on one machine"),
+        (CheckpointState(1200, 600.0, 3), "step 1,200, 10.0 min old, on 3 machines"),
+    ],
+)
+def test_a_job_shows_whether_it_is_safe(tmp_path, monkeypatch, checkpoint, line, is_terminal):
+    monkeypatch.setenv("TERM", "xterm")
+    write_state(tmp_path)
+    write_job_state(tmp_path, JobState(3, 1250, True, is_synced=True, checkpoint=checkpoint))
+    text = shown(tmp_path, is_terminal)
+    assert line in text and "960 samples" in text
+
+
+@pytest.mark.parametrize(
+    ("machines", "line"),
+    [(1, "1,250 steps taken, now on 1 machine\n"), (0, "waiting for the next start\n")],
+)
+def test_the_statistics_of_an_earlier_start_give_way_to_the_job(tmp_path, machines, line):
+    write_state(tmp_path)
+    write_job_state(tmp_path, JobState(machines, 1250, False, is_synced=False, checkpoint=None))
+    assert shown(tmp_path, is_terminal=False) == line
 
 
 def test_a_state_that_stays_the_same_is_reported(tmp_path, monkeypatch):

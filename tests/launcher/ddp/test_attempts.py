@@ -1,88 +1,17 @@
 """The attempts of a DDP program, and the comparison of its commands, without processes."""
 
-import msgspec
 import pytest
 
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
-from lasgd.launcher.ddp.attempts import LAST_CALL_S, ROOT_CAUSE_S, AttemptRegistry
+from lasgd.launcher.ddp.attempts import LAST_CALL_S, ROOT_CAUSE_S
 from lasgd.launcher.ddp.command_digests import digest_parts, find_differences
-from lasgd.launcher.ddp.history import History, Start
 from lasgd.launcher.ddp.offers import (
-    AttemptReport,
     AttemptStatus,
     Offer,
     Outcome,
-    Positions,
-    RunSettings,
 )
 from lasgd.network.messaging.protocol import PROTOCOL_VERSION
-
-FAILURE = Outcome(3, "rank 1 has failed", restarts=True)
-NOTICE = Outcome(143, "a machine has left", restarts=True, cause="notice")
-
-
-class Run:
-    """Agents are numbers, and those that end in 0 belong to the first machine."""
-
-    def __init__(self, machines=2, restarts=0, extra=0, timeout_s=60, totals=(), ranks=None):
-        """`ranks` has those of each machine. Without it, the program copes with any number."""
-        self.now_s = 0.0
-        self.history = History()
-        self.ranks = ranks or range(1, 11)
-        settings = RunSettings(machines, restarts, timeout_s, extra_machines=extra, totals=totals)
-        settings = settings._replace(allows_any_world_size=ranks is None)
-        self.service = AttemptRegistry(settings, lambda: self.now_s)
-
-    def request(self, agent, version=PROTOCOL_VERSION, **fields) -> AttemptStatus:
-        report = AttemptReport(f"{agent:016}", **{"host": f"host{agent % 10}"} | fields)
-        replies = []
-        arguments = [b"%d" % version, msgspec.json.encode(report)]
-        self.service.handle_request("attempt", arguments, replies.extend)
-        return msgspec.json.decode(replies[0], type=AttemptStatus)
-
-    def offer(self, agent, ticket="", command=(), **fields):
-        index = agent % 10
-        ticket = self.service.tickets[0] if index == 0 else ticket
-        offer = Offer(ticket, self.ranks[index], f"host{index}:1", dict(command), False, str(index))
-        offer = offer._replace(totals=fields.pop("totals", self.service.settings.totals))
-        return self.request(agent, offer=offer._replace(history=self.history), **fields)
-
-    def join(self, agent, ticket="", **fields):
-        return self.offer(agent, ticket, **fields).assignment
-
-    def remember(self, outcome, has_saved=True, machines=2):
-        """Adds a start to the history that the agents bring."""
-        start = Start(
-            machines,
-            2,
-            9,
-            1.0,
-            1.0,
-            0.5,
-            has_saved,
-            outcome.cause,
-            outcome.exit_code,
-            outcome.message,
-        )
-        self.history = self.history.add(start)
-
-    def train(self, *agents, position, saved=0):
-        """Returns the outcome after all agents have reported a position."""
-        positions = Positions(position, position, saved)
-        return [self.report(agent, positions=positions) for agent in 2 * agents][-1]
-
-    def start(self, *agents):
-        return [self.join(agent) for agent in 2 * agents][-1]
-
-    def report(self, agent, own=None, **fields):
-        if own is not None:
-            fields["state"] = "failed" if own.exit_code else "finished"
-            fields |= {"exit_code": own.exit_code, "reason": own.message, "restarts": own.restarts}
-            fields["cause"] = own.cause
-        return self.request(agent, **fields).outcome
-
-    def disconnect(self, agent):
-        self.service.handle_request("disconnected", [b"%016d" % agent], len)
+from scripted_agents import FAILURE, NOTICE, Run
 
 
 def test_the_order_of_the_ranks_does_not_depend_on_who_arrives_first():
@@ -121,10 +50,11 @@ def test_a_machine_of_the_previous_command_is_told_that_its_run_has_ended():
 def test_the_first_failure_decides_and_restarts_are_limited():
     run = Run(restarts=1)
     run.start(0, 1)
-    assert run.report(1, FAILURE) == run.report(0, Outcome(1, "a consequence")) == FAILURE
+    reported = FAILURE._replace(culprit="1")
+    assert run.report(1, FAILURE) == run.report(0, Outcome(1, "a consequence")) == reported
     run.remember(FAILURE)
     assert run.service.outcome is None and run.start(10, 11).attempt == 1
-    assert run.report(11, FAILURE) == run.service.outcome == FAILURE._replace(restarts=False)
+    assert run.report(11, FAILURE) == run.service.outcome == reported._replace(restarts=False)
 
 
 def test_more_restarts_are_possible_than_the_registry_has_room_for_connections():
@@ -185,6 +115,17 @@ def test_a_closed_connection_does_not_end_an_attempt_before_the_timeout():
     run.disconnect(1)
     run.now_s = 59
     assert run.report(0) is None and run.report(1) is None
+
+
+def test_a_machine_that_returns_from_a_long_outage_does_not_count_as_silent():
+    run = Run(restarts=1)
+    run.start(0, 1)
+    run.train(0, 1, position=9)
+    run.now_s = 40
+    run.train(0, position=9)
+    run.train(1, position=9)
+    run.now_s = 61
+    assert run.train(0, position=10) is None
 
 
 def test_a_killed_machine_is_named_as_soon_as_a_rank_misses_it():
@@ -275,6 +216,13 @@ def test_a_replacement_with_other_ranks_waits_and_is_told_why():
     run.remember(FAILURE)
     assert run.start(0, 1) is None and "has begun with 2 ranks" in run.offer(1).obstacle
     assert list(run.start(0, 2).ranks) == ["host0", "host2"]
+
+
+def test_the_machine_with_the_newest_checkpoint_is_not_left_as_a_spare():
+    run = Run(totals=(2,), ranks=[1, 1, 1])
+    run.offer(1)
+    run.offer(2, checkpoint_steps=50)
+    assert list(run.join(0).ranks) == ["host0", "host2"]
 
 
 def test_a_further_machine_needs_the_same_placeholders():

@@ -7,9 +7,11 @@ import re
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
+from lasgd.launcher.ddp.worker_group import STOP_RULES
 from portable_processes import started
 
 pytestmark = [pytest.mark.processes, pytest.mark.posix]
@@ -92,6 +94,23 @@ def test_ctrl_c_while_the_ranks_end_for_a_restart_stops_the_run(run):
     machine.wait_printed("ENDING")
     machine.send_signal(signal.SIGINT)
     assert_ended([machine], 130, "Ctrl-C on .* has stopped the run")
+
+
+@pytest.mark.parametrize(
+    ("options", "variable", "expected_s"), [("--shutdown_timeout=0.2", "77", 0.2), ("", "0", 0)]
+)
+def test_a_rank_that_ignores_sigterm_is_killed_after_the_shutdown_timeout(
+    run, monkeypatch, options, variable, expected_s
+):
+    monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", variable)
+    code = "from lasgd.system.launcher_protocol import announce_process; announce_process()\n"
+    code += "signal.signal(signal.SIGTERM, signal.SIG_IGN); print('READY'); time.sleep(600)"
+    machine = run(f"--ranks=1 {options}", code)
+    machine.wait_printed("READY")
+    begin_s = time.perf_counter()
+    machine.send_signal(signal.SIGTERM)
+    assert_ended([machine], 143)
+    assert expected_s <= time.perf_counter() - begin_s < STOP_RULES.grace_s
 
 
 def test_an_invitation_serves_a_sweep_until_it_is_renewed(run, pair, tmp_path):

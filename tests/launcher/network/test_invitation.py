@@ -18,7 +18,8 @@ import psutil
 import pytest
 
 from lasgd.commands.app import app, main
-from lasgd.commands.run import RunOptions, delimit_command
+from lasgd.commands.run import delimit_command
+from lasgd.commands.run_options import RunOptions
 from lasgd.errors import ConfigurationError, PeerError
 from lasgd.launcher.elastic.hosting import Lighthouse
 from lasgd.launcher.network.invitation import Invitation

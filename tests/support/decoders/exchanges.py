@@ -209,7 +209,7 @@ def agent_requests() -> Process:
     """Each message is the report of an agent of a DDP program."""
 
     def process(data: bytes) -> None:
-        registry = AttemptRegistry(RunSettings(2, 0, 60.0))
+        registry = AttemptRegistry(RunSettings(1, 1, 60.0, extra_machines=1, totals=(4,)))
         registry.tickets[0] = "first"
         for payload in messages_of(data):
             with contextlib.suppress(RequestRejected):
@@ -221,10 +221,12 @@ def agent_requests() -> Process:
 
 
 def agent_request_seeds() -> list[bytes]:
-    offer = Offer("first", 2, "10.0.0.1:1", {"--lr": "1"}, False)
+    offer = Offer("first", 2, "10.0.0.1:1", {"--lr": "1"}, False, "a", totals=(4,), has_saved=True)
+    other = offer._replace(ticket="", agent="b", has_saved=False, successor_address="10.0.0.2:1")
     reports = [
         AttemptReport("a" * 16, "a", offer=offer),
-        AttemptReport("b" * 16, "b", offer=offer._replace(ticket="")),
+        AttemptReport("b" * 16, "b", offer=other),
+        AttemptReport("c" * 16, "c", inquiry=other),
         AttemptReport("b" * 16, state="failed", reason="failed", exit_code=1, timeout_s=600.0),
     ]
     return [sequence(*map(msgspec.json.encode, reports))]

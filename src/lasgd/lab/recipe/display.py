@@ -15,6 +15,7 @@ from rich.table import Table
 from rich.text import Text
 
 from lasgd.errors import format_count, format_ranks
+from lasgd.records.folder.job_state import read_job_state
 from lasgd.records.folder.progress import HEARTBEAT_TIMEOUT_S, read_state
 from lasgd.records.folder.run_info import RunRecord, read_run
 from lasgd.system.escaping_console import EscapingConsole
@@ -61,27 +62,47 @@ class ProgressDisplay(AbstractContextManager["ProgressDisplay"]):
         if now_s - self._polled_s < POLL_INTERVAL_S:
             return
         self._polled_s = now_s
-        state = read_state(self._folder) or self._state
-        if state is None:
+        job = read_job_state(self._folder)
+        for message in job.notes if job else ():
+            self.warn(message)
+        if job and not job.has_statistics:
+            line = job.describe_progress()
+            if job.machines and job.silent_s > HEARTBEAT_TIMEOUT_S:
+                line = _describe_silence(job.silent_s)
+            screen = Text(line)
+        elif state := read_state(self._folder) or self._state:
+            line = self._follow(state, now_s)
+            screen = _render(state, line)
+        else:
             self._live.update(Text("waiting for the first step", style="dim"), refresh=True)
             return
+
+        if safety := job and job.describe_safety():
+            line += f"; {safety}"
+            screen = Group(screen, Text(safety))
+        if self._console.is_terminal:
+            self._live.update(screen, refresh=True)
+        elif now_s - self._printed_s >= LOG_INTERVAL_S:
+            self._printed_s = now_s
+            self._console.print(Text(line), soft_wrap=True)
+
+    def _follow(self, state: Mapping[str, Any], now_s: float) -> str:
+        """Prints the new warnings of the ranks' `state`, and returns its line."""
         if state != self._state:
             self._state = state
             self._changed_s = now_s
         for message in state["notes"]:
             self.warn(message)
-
-        line = state.get("summary") or format_state(state)  # a DDP run has a summary
         silent_s = now_s - self._changed_s
         if all(rank.get("state") == "left" for rank in state["ranks"]):
-            line = "training has ended; waiting for the results"
-        elif silent_s > HEARTBEAT_TIMEOUT_S:
-            line = f"no update from this run for {format_duration(silent_s)}"
-        if self._console.is_terminal:
-            self._live.update(_render(state, line), refresh=True)
-        elif now_s - self._printed_s >= LOG_INTERVAL_S:
-            self._printed_s = now_s
-            self._console.print(Text(line), soft_wrap=True)
+            return "training has ended; waiting for the results"
+        if silent_s > HEARTBEAT_TIMEOUT_S:
+            return _describe_silence(silent_s)
+        return state.get("summary") or format_state(state)  # a DDP run has a summary
+
+
+def _describe_silence(silent_s: float) -> str:
+    return f"no update from this run for {format_duration(silent_s)}"
 
 
 def format_state(state: Mapping[str, Any]) -> str:

@@ -111,6 +111,11 @@ class Heartbeat[Report: MachineReport, Status: RunStatus]:
         """Whether the latest request has been answered."""
         return self.error is None
 
+    @property
+    def is_answered(self) -> bool:
+        """Whether the first machine has answered just now, or has not had the time for it yet."""
+        return self.is_reachable and time.perf_counter() - self.heard_s < DELIVERY_TIMEOUT_S
+
     def start(self) -> None:
         """Joins the run, which from here on waits for this machine."""
         threading.Thread(target=self._follow_run, name="lasgd-heartbeat", daemon=True).start()

@@ -6,6 +6,7 @@ just after a checkpoint if a further machine is waiting.
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import signal
@@ -16,10 +17,12 @@ from dataclasses import dataclass, field
 from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S
 from lasgd.launcher.control.machine_registry import Machine, MachineRegistry
 from lasgd.launcher.ddp.command_digests import find_differences
+from lasgd.launcher.ddp.failures import judge_end
 from lasgd.launcher.ddp.history import History
 from lasgd.launcher.ddp.machine_selection import describe_mismatch, select_machines
 from lasgd.launcher.ddp.offers import (
     DEFAULT_TIMEOUT_S,
+    MAX_SUCCESSORS,
     REFUSED,
     Assignment,
     AttemptReport,
@@ -49,8 +52,6 @@ REJOIN_S = 2.0
 STARTUP_S = 60.0
 """For this long, a start without a step has no work to lose. After that, its program may be one
 whose steps cannot be seen."""
-MAX_REPEATS = 3
-"""This many equal failures in a row, with no checkpoint in between, end the run."""
 
 
 @dataclass
@@ -68,6 +69,10 @@ class _Attempt:
     peer_error: tuple[float, Outcome] | None = None  # the first one, and when it has arrived
 
     @property
+    def offers_by_connection(self) -> dict[str, Offer]:
+        return {self.machines[name].report.connection: each for name, each in self.offers.items()}
+
+    @property
     def stop_at(self) -> int | None:
         """The position after which all ranks stop, once all machines hold theirs."""
         held = [machine.report.held_at for machine in self.machines.values()]
@@ -77,12 +82,23 @@ class _Attempt:
 class AttemptRegistry(MachineRegistry[AttemptReport]):
     """Starts each attempt once enough machines are there. Any thread may use the public members."""
 
-    def __init__(self, settings: RunSettings, now_s: Callable[[], float] = time.perf_counter):
+    def __init__(
+        self,
+        settings: RunSettings,
+        now_s: Callable[[], float] = time.perf_counter,
+        find_move: Callable[[float], str] = lambda now_s: "",
+    ):
+        """On a successor, `find_move` returns the address of a registry that it prefers, or ""."""
         super().__init__(AttemptReport, REPLY_AFTER_S, now_s)
         self.settings = settings
         self.tickets = [os.urandom(8).hex() for _ in range(settings.machines)]
         """A secret for each position in the order of the machines. Only the agents that this
         command starts get theirs, so a machine that joins by invitation cannot take rank 0."""
+        self.moves_to = ""
+        """The address of the registry to which the machines move before their next start."""
+        self._find_move = find_move
+        self._first: Offer | None = None  # that of this machine, with which all are compared
+        self._has_dropped_first = False
         self._run_id = os.urandom(8).hex()
         self._current = _Attempt(settings.timeout_s or DEFAULT_TIMEOUT_S)
         self._decided: _Attempt | None = None  # the latest attempt that has an outcome
@@ -97,9 +113,24 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         """The outcome of the run's last attempt, or None while the run continues."""
         return self._current.outcome
 
+    @property
+    def has_started(self) -> bool:
+        """Whether any attempt has had machines."""
+        return bool(self._places)
+
     def stop(self, outcome: Outcome) -> None:
         """Ends the run at the next tick, unless it has ended."""
         self._stop = self._stop or outcome
+
+    def wait_unneeded(self, wait_s: float) -> None:
+        """If this machine has been dropped, waits while the others train or may do so again."""
+        active_s = time.perf_counter()
+        while self._has_dropped_first and self.outcome is None:
+            if self._current.machines:
+                active_s = time.perf_counter()
+            elif self.moves_to or time.perf_counter() - active_s > wait_s:
+                return
+            time.sleep(POLL_INTERVAL_S)
 
     def wait_informed(self) -> list[int]:
         """Waits for the machines to learn the last outcome, and returns the informed positions."""
@@ -125,22 +156,26 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         if report.connection not in self._places:
             return self._status_outside(report)
         attempt, assignment = self._places[report.connection]
-        exit_code, message, restarts, cause = attempt.outcome or (None, "", False, "program")
+        outcome = attempt.outcome or Outcome()
         return AttemptStatus(
             PROTOCOL_VERSION,
-            exit_code,
-            message,
+            outcome.exit_code if attempt.outcome else None,
+            outcome.message,
             has_started=True,
             assignment=assignment if report.offer else None,
             admits=attempt.admits_after is not None,
             saved=attempt.saved,
             stop_at=attempt.stop_at,
-            restarts=restarts,
-            cause=cause,
+            restarts=outcome.restarts,
+            cause=outcome.cause,
+            culprit=outcome.culprit,
+            successors=self._list_successors(attempt),
         )
 
     def _status_outside(self, report: AttemptReport) -> AttemptStatus:
         """Returns the status for a machine that has no place in an attempt."""
+        if report.inquiry:
+            return AttemptStatus(PROTOCOL_VERSION, accepts=self._accepts(report.inquiry))
         if not report.offer:
             message = "the first machine's command has ended, and it has begun another one"
             return AttemptStatus(PROTOCOL_VERSION, 1, message, restarts=True, cause="machine")
@@ -152,8 +187,28 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             message = self.outcome.message or "the job has finished without this machine"
             return AttemptStatus(PROTOCOL_VERSION, self.outcome.exit_code, message)
         return AttemptStatus(
-            PROTOCOL_VERSION, is_waiting=is_waiting, obstacle=self._current.obstacle
+            PROTOCOL_VERSION,
+            is_waiting=is_waiting or self._expects_survivors(),
+            obstacle=self._current.obstacle,
+            successors=self._list_successors(self._current),
         )
+
+    def _accepts(self, inquiry: Offer) -> bool:
+        if self._first is None or self.outcome or self.moves_to:
+            return False
+        return not self._compare(self._first, inquiry)
+
+    def _expects_survivors(self) -> bool:
+        """Returns whether machines that continue this job elsewhere will come at a checkpoint."""
+        inquiries = (each.report.inquiry for each in self._machines.values() if each.is_connected)
+        return any(map(self._accepts, filter(None, inquiries)))
+
+    def _list_successors(self, attempt: _Attempt) -> tuple[str, ...]:
+        offers = list(attempt.offers.values())
+        if offers:  # an incomplete list would replace that of the previous start
+            offers += filter(None, (self._machines[key].report.offer for key in self._waiting))
+        addresses = [self.moves_to, *(offer.successor_address for offer in offers)]
+        return tuple(filter(None, addresses))[:MAX_SUCCESSORS]
 
     def _add(self, report: AttemptReport) -> Machine[AttemptReport]:
         self._arrived_s = self._now_s()
@@ -161,6 +216,7 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
 
     def _judge(self, now_s: float) -> None:
         attempt = self._current
+        self.moves_to = self._find_move(now_s)
         if self._stop:
             self._decide(attempt, self._stop)
         if attempt.outcome is None and not attempt.machines:
@@ -175,7 +231,11 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
     def _find_offers(self) -> dict[str, Offer]:
         """Returns the offers that may be taken, by connection and in rank order."""
         # The connections of earlier attempts would add up to MAX_MACHINES.
-        self._machines = {key: each for key, each in self._machines.items() if each.is_connected}
+        # A member stays, because it may return from an outage.
+        members = self._current.offers_by_connection
+        self._machines = {
+            key: each for key, each in self._machines.items() if each.is_connected or key in members
+        }
         offers = {
             connection: machine.report.offer
             for connection, machine in self._machines.items()
@@ -191,8 +251,8 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             is_new = not offer.history.starts
             return self._position(offer), is_new, report.host, report.place, offer.address
 
-        firsts = [*self._current.offers.values(), *offers.values()]
-        first = next((offer for offer in firsts if self._position(offer) == 0), None)
+        firsts = (offer for offer in offers.values() if self._position(offer) == 0)
+        first = self._first = next(firsts, self._first)
         for connection, offer in offers.items():
             # A mistake on one machine must not end a job that has begun.
             has_begun = self._current.machines or self._decided or offer.history.starts
@@ -204,10 +264,13 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
     def _start_if_complete(self, attempt: _Attempt, now_s: float) -> None:
         offers = self._find_offers()
         attempt.obstacle = ""
-        if len(offers) < self.settings.machines or self._position(next(iter(offers.values()))):
+        has_first = any(self._position(offer) == 0 for offer in offers.values())
+        if len(offers) < self.settings.machines or self.moves_to:
+            return
+        if not (has_first or self._has_dropped_first):
             return
         oldest = _longest_history(offers)
-        selected = select_machines(offers, self.settings, oldest.history)
+        selected = self._select(offers, oldest.history)
         if not selected:
             mismatch = describe_mismatch(offers, self.settings, oldest.history)
             attempt.obstacle = mismatch[:MAX_TEXT_LENGTH]
@@ -216,6 +279,16 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
                 self._decide(attempt, Outcome(REFUSED, mismatch))
         elif len(selected) == self.settings.max_machines or not self._expects_more(offers, now_s):
             self._start(attempt, selected, oldest, now_s)
+
+    def _select(self, offers: dict[str, Offer], history: History) -> dict[str, Offer]:
+        """Returns the machines of a start in rank order, preferring the newest checkpoints."""
+
+        def preference(connection: str) -> tuple[int, int]:
+            return self._position(offers[connection]), -offers[connection].checkpoint_steps
+
+        preferred = {key: offers[key] for key in sorted(offers, key=preference)}
+        selected = select_machines(preferred, self.settings, history)
+        return {key: offer for key, offer in offers.items() if key in selected}
 
     def _expects_more(self, offers: dict[str, Offer], now_s: float) -> bool:
         """Returns whether further machines are probably about to offer themselves."""
@@ -230,10 +303,13 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
                 for name, machine in previous.machines.items()
             )
         # These machines have the checkpoint of this machine's previous command.
-        if any(not machine.report.offer for machine in self._machines.values()):
+        reports = [machine.report for machine in self._machines.values()]
+        if self._expects_survivors() or any(not (each.offer or each.inquiry) for each in reports):
             return True
         starts = _longest_history(offers).history.starts
         expected = starts[-1].machines if starts else self.settings.max_machines
+        if self._first and self._first.successor_address:
+            expected -= 1  # this machine has taken the place of a lost one
         if len(offers) >= expected:
             return False
         return now_s - self._arrived_s < LAST_CALL_S
@@ -295,12 +371,13 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             if report.cause == "signal" and report.offer and report.offer.history.starts:
                 self.stop(report.outcome)
             return
-        attempt, _ = self._places[report.connection]
+        attempt, assignment = self._places[report.connection]
         attempt.timeout_s = self.settings.timeout_s or report.timeout_s or attempt.timeout_s
         if report.is_peer_error:
             attempt.peer_error = attempt.peer_error or (now_s, report.outcome)
         elif report.state == "failed":
-            self._decide(attempt, report.outcome)
+            culprit = attempt.offers[assignment.name].agent
+            self._decide(attempt, report.outcome._replace(culprit=culprit))
 
     def _judge_machines(self, attempt: _Attempt, now_s: float) -> None:
         positions = [machine.report.positions for machine in attempt.machines.values()]
@@ -336,56 +413,58 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         return not has_stepped and now_s - attempt.started_s < STARTUP_S
 
     def _admit_if_due(self, attempt: _Attempt, now_s: float) -> None:
-        """Ends the attempt for a waiting machine, once that costs no work."""
+        """Ends the attempt for waiting machines or another registry, once that costs no work."""
         if not self.settings.max_restarts:
             return
-        members = {offer.agent for offer in attempt.offers.values()}
-        offers = {
-            key: each for key, each in self._find_offers().items() if each.agent not in members
-        }
-        self._waiting = set(offers)
-        reports = [machine.report for machine in attempt.machines.values()]
-        is_running = all(report.state == "running" for report in reports)
-        if not (offers and is_running and self._would_grow(attempt, offers)):
+        waiting = self._find_waiting(attempt)
+        self._waiting = set(waiting)
+        is_running = all(each.report.state == "running" for each in attempt.machines.values())
+        if not (is_running and (self.moves_to or self._would_grow(attempt, waiting))):
             attempt.admits_after = None
             return
         if attempt.admits_after is None:
             attempt.admits_after = attempt.saved
         if attempt.saved > attempt.admits_after or self._is_starting(attempt, now_s):
-            hosts = ", ".join(self._machines[connection].report.host for connection in offers)
+            hosts = ", ".join(self._machines[connection].report.host for connection in waiting)
+            message = f"{hosts} has arrived"
+            if self.moves_to:
+                message = f"the machine at {self.moves_to} has answered"
             code = SHELL_SIGNAL_OFFSET + signal.SIGTERM
-            self._decide(attempt, Outcome(code, f"{hosts} has arrived", True, "arrival"))
+            self._decide(attempt, Outcome(code, message, True, "arrival"))
+
+    def _find_waiting(self, attempt: _Attempt) -> dict[str, Offer]:
+        members = {offer.agent for offer in attempt.offers.values()}
+        return {key: each for key, each in self._find_offers().items() if each.agent not in members}
 
     def _would_grow(self, attempt: _Attempt, waiting: dict[str, Offer]) -> bool:
         """Returns whether a restart with the `waiting` machines would have more ranks."""
-        if len(attempt.machines) == self.settings.max_machines:
+        if not waiting or len(attempt.machines) == self.settings.max_machines:
             return False
-        members = {
-            attempt.machines[name].report.connection: each for name, each in attempt.offers.items()
-        }
+        members = attempt.offers_by_connection
         selected = select_machines(members | waiting, self.settings, attempt.history)
         return _count_ranks(selected) > _count_ranks(members)
+
+    def _can_spare(self, attempt: _Attempt, name: str) -> bool:
+        """Returns whether a start is possible without the machine `name`."""
+        offers = attempt.offers_by_connection | self._find_waiting(attempt)
+        del offers[attempt.machines[name].report.connection]
+        return bool(select_machines(offers, self.settings, attempt.history))
 
     def _decide(self, attempt: _Attempt, outcome: Outcome) -> None:
         if attempt.outcome is not None:
             return
-        message = outcome.message
-        restarts = outcome.restarts and self.settings.may_restart(attempt.history)
-        if outcome.cause == "arrival":
-            restarts = True
-        elif restarts and outcome.cause == "program" and _is_stuck(attempt, outcome):
-            restarts = False
-            message += f". That has happened {MAX_REPEATS} times with no checkpoint in between"
-        if restarts:  # this comes first, so that `outcome` never shows a restart
+        can_spare = functools.partial(self._can_spare, attempt)
+        has_saved = attempt.saved > 0
+        outcome = judge_end(
+            outcome, self.settings, attempt.history, attempt.offers, has_saved, can_spare
+        )
+        if outcome.cause == "removal" and self._first and outcome.culprit == self._first.agent:
+            self._has_dropped_first = True
+        if outcome.restarts:  # this comes first, so that `outcome` never shows a restart
             self._current = _Attempt(attempt.timeout_s)
         self._decided = attempt
         attempt.decided_s = self._now_s()
-        attempt.outcome = outcome._replace(message=message[:MAX_TEXT_LENGTH], restarts=restarts)
-
-
-def _is_stuck(attempt: _Attempt, outcome: Outcome) -> bool:
-    repeats = attempt.history.count_repeats(outcome.exit_code, outcome.message)
-    return not attempt.saved and repeats + 1 >= MAX_REPEATS
+        attempt.outcome = outcome._replace(message=outcome.message[:MAX_TEXT_LENGTH])
 
 
 def _count_ranks(offers: dict[str, Offer]) -> int:

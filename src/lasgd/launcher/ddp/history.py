@@ -11,7 +11,7 @@ from typing import Annotated, Literal, NamedTuple
 from msgspec import Meta
 
 from lasgd.errors import format_count
-from lasgd.network.messaging.protocol import Count, PositiveCount, Seconds, Text
+from lasgd.network.messaging.protocol import Count, Label, PositiveCount, Seconds, Text
 from lasgd.system.output import format_duration
 
 MAX_LISTED_STARTS = 20
@@ -19,15 +19,16 @@ MAX_CAUSE_CHARACTERS = 200
 KILLED = 137
 """The exit code after SIGKILL."""
 
-Cause = Literal["program", "machine", "notice", "arrival", "signal"]
+Cause = Literal["program", "machine", "notice", "arrival", "removal", "signal"]
 """What has ended a start: the exit of a rank, a lost machine, a machine that leaves, one that
-arrives, or a request to end the whole job."""
+arrives, a failure for which a machine is dropped, or a request to end the whole job."""
 
 _NOUNS: dict[Cause, str] = {
     "program": "failure",
     "machine": "lost machine",
     "notice": "notice",
     "arrival": "arrival",
+    "removal": "dropped machine",
     "signal": "signal",
 }
 
@@ -47,6 +48,8 @@ class Start(NamedTuple):
     cause: Cause
     exit_code: Count
     message: Text
+    culprit: Label = ""
+    """See `Outcome.culprit`."""
 
 
 class History(NamedTuple):
@@ -59,6 +62,8 @@ class History(NamedTuple):
     elapsed_s: Seconds = 0.0
     lost_s: Seconds = 0.0
     first_ranks: Count = 0
+    excused: Count = 0
+    """The failures of machines that have been dropped since."""
 
     @property
     def length(self) -> int:
@@ -68,13 +73,18 @@ class History(NamedTuple):
     @property
     def restarts(self) -> int:
         """The restarts that count against --max-restarts, if each start is followed by one."""
-        return self.length - self.causes.get("arrival", 0)
+        free = self.causes.get("arrival", 0) + self.causes.get("removal", 0) + self.excused
+        return max(0, self.length - free)
 
     def add(self, start: Start) -> History:
         """Returns the history after `start`."""
         start = start._replace(message=start.message[:MAX_CAUSE_CHARACTERS])
         # Every job has to start once.
         lost_s = start.unsaved_s + (start.startup_s if self.starts else 0.0)
+        excused = self.excused
+        if start.cause == "removal":
+            causes = [each.cause for each in self.starts if each.culprit == start.culprit]
+            excused += causes.count("program")
         return History(
             (*self.starts, start)[-MAX_LISTED_STARTS:],
             {**self.causes, start.cause: self.causes.get(start.cause, 0) + 1},
@@ -82,14 +92,19 @@ class History(NamedTuple):
             self.elapsed_s + start.startup_s + start.training_s,
             self.lost_s + lost_s,
             self.first_ranks or start.ranks,
+            excused,
         )
 
     def count_repeats(self, exit_code: int, message: str) -> int:
         """Returns how many of the latest starts have failed in this way, with no checkpoint."""
         repeats = 0
         for start in reversed(self.starts):
-            if (start.cause, start.exit_code, start.has_saved) != ("program", exit_code, False):
+            is_failure = start.cause in ("program", "removal")
+            if not is_failure or start.exit_code != exit_code or start.has_saved:
                 break
+            # The failures before it were put down to the machine that has been dropped.
+            if start.cause == "removal":
+                return repeats + 1
             # Any rank may be the first to report an error, but a kill comes from its own machine.
             if exit_code == KILLED and start.message != message[:MAX_CAUSE_CHARACTERS]:
                 break

@@ -7,16 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 from lasgd.errors import LasgdError
+from lasgd.launcher.control.heartbeat import Heartbeat
 from lasgd.launcher.ddp.history import History
-from lasgd.launcher.ddp.offers import Outcome
+from lasgd.launcher.ddp.offers import Assignment, AttemptReport, AttemptStatus, Outcome
+from lasgd.launcher.sync.shared_folder import SharedFolder
+from lasgd.records.folder.job_state import CheckpointState, JobState, write_job_state
 from lasgd.records.folder.lock import lock_folder
-from lasgd.records.folder.progress import read_state, write_state
+from lasgd.records.folder.progress import read_state
 from lasgd.records.folder.reuse import open_for_job
-from lasgd.records.folder.run_info import RunRecord, environment, write_run
+from lasgd.records.folder.run_info import STATE_FILE, RunRecord, environment, write_run
 from lasgd.system.user_input import trim
+
+UPDATE_INTERVAL_S = 1.0
 
 
 class JobRecord:
@@ -37,13 +44,69 @@ class JobRecord:
             self._lock.enter_context(lock_folder(self._folder, is_shared=True))
             self.is_open = True
 
-    def add_restart(self, history: History) -> None:
+    @contextlib.contextmanager
+    def follow(
+        self,
+        assignment: Assignment,
+        heartbeat: Heartbeat[AttemptReport, AttemptStatus],
+        synced: SharedFolder | None,
+    ) -> Iterator[None]:
+        """Updates the state of the job on a thread, while the ranks of one start are running.
+
+        Between two starts nothing may write, because --sync may be replacing the folder.
+        """
+        has_ended = threading.Event()
+        earlier_statistics = self._read_statistics()
+
+        def keep_updating() -> None:
+            while not has_ended.is_set():
+                has_statistics = self._read_statistics() != earlier_statistics
+                steps = heartbeat.report.positions.steps
+                self._write(
+                    assignment.history, synced, len(assignment.ranks), steps, has_statistics
+                )
+                has_ended.wait(UPDATE_INTERVAL_S)
+
+        thread = threading.Thread(target=keep_updating, name="lasgd-job-record", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
+
+    def _read_statistics(self) -> bytes:
+        try:
+            return (self._folder / STATE_FILE).read_bytes()
+        except OSError:
+            return b""
+
+    def _write(
+        self,
+        history: History,
+        synced: SharedFolder | None,
+        machines: int = 0,
+        steps: int = 0,
+        has_statistics: bool = False,
+    ) -> None:
+        checkpoint = None
+        if newest := synced and synced.newest_checkpoint:
+            checkpoint = CheckpointState(newest.steps, newest.age_s, newest.machines)
+        state = JobState(
+            machines,
+            history.steps + steps,
+            has_statistics,
+            is_synced=synced is not None,
+            checkpoint=checkpoint,
+            notes=history.describe_starts(),
+        )
+        with contextlib.suppress(OSError):
+            if self.is_open:
+                write_job_state(self._folder, state)
+
+    def add_restart(self, history: History, synced: SharedFolder | None) -> None:
         """Shows why no rank is running."""
-        with contextlib.suppress(OSError, LasgdError):
-            if self.is_open and (state := read_state(self._folder)):
-                notes = [*state["notes"], history.describe_starts()[-1]]
-                summary = "waiting for the next start"
-                write_state(self._folder, state | {"notes": notes, "summary": summary})
+        self._write(history, synced)
 
     def close(self, history: History, outcome: Outcome) -> None:
         """Writes the result of the whole job, and releases the folder."""

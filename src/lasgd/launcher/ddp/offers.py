@@ -18,6 +18,7 @@ from lasgd.network.messaging.protocol import (
     Address,
     Count,
     Label,
+    OptionalAddress,
     PositiveCount,
     RandomId,
     Seconds,
@@ -25,6 +26,8 @@ from lasgd.network.messaging.protocol import (
 )
 
 MAX_LOCAL_RANKS = 256
+MAX_SUCCESSORS = 16
+"""So many machines are known to all others as possible successors of the first one."""
 REFUSED = 2
 """The exit code for a mistake in the command or the program."""
 
@@ -55,6 +58,8 @@ class RunSettings(NamedTuple):
     """The TOTAL of each placeholder {TOTAL/ranks} in the command."""
     allows_any_world_size: bool = False
     """Whether the user has stated that the program copes with a changing number of ranks."""
+    shutdown_timeout_s: Seconds | None = None
+    """The user's time between SIGTERM and SIGKILL."""
 
     @property
     def max_machines(self) -> int:
@@ -94,6 +99,12 @@ class Offer(NamedTuple):
     """The time since the last start in `history` has ended."""
     totals: Totals = ()
     """As in `RunSettings`, for this machine's command."""
+    has_saved: bool = False
+    """Whether this command has taken part in a start that has got to a checkpoint."""
+    checkpoint_steps: Count = 0
+    """With --sync, the steps of the newest complete checkpoint that the machine has."""
+    successor_address: OptionalAddress = ""
+    """Where the machine would serve the registry if the first one were lost."""
 
 
 class Outcome(NamedTuple):
@@ -104,6 +115,8 @@ class Outcome(NamedTuple):
     restarts: bool = False
     """Whether another attempt follows. For one machine, whether a restart might help."""
     cause: Cause = "program"
+    culprit: Label = ""
+    """The `Offer.agent` of the machine that has reported the failure, or that is dropped for it."""
 
 
 class Assignment(NamedTuple):
@@ -142,6 +155,7 @@ class Positions(NamedTuple):
     latest: Count = 0
     settled: Count = 0
     saved: Count = 0
+    steps: Count = 0
 
 
 class AttemptReport(MachineReport, frozen=True):
@@ -151,6 +165,8 @@ class AttemptReport(MachineReport, frozen=True):
 
     offer: Offer | None = None
     """None once the machine has its assignment."""
+    inquiry: Offer | None = None
+    """In the place of an offer, from a machine that has lost its registry or serves one itself."""
     timeout_s: Seconds | None = None
     """The timeout of the program's process group, once the machine has started its ranks."""
     positions: Positions = Positions()
@@ -185,13 +201,18 @@ class AttemptStatus(RunStatus, frozen=True):
     """The position after which all ranks stop, once all machines have reported `held_at`."""
     restarts: bool = False
     cause: Cause = "program"
+    culprit: Label = ""
+    accepts: bool = False
+    """In the reply to an inquiry, whether this registry has the same job, and continues it."""
+    successors: Annotated[tuple[Address, ...], Meta(max_length=MAX_SUCCESSORS)] = ()
+    """Where the job may go on if this registry is lost."""
 
     @property
     def outcome(self) -> Outcome | None:
         """The outcome of the attempt, once it is decided."""
         if self.exit_code is None:
             return None
-        return Outcome(self.exit_code, self.summary, self.restarts, self.cause)
+        return Outcome(self.exit_code, self.summary, self.restarts, self.cause, self.culprit)
 
 
 def silence(name: str, timeout_s: float) -> Outcome:

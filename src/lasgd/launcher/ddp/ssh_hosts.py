@@ -108,7 +108,7 @@ def wait_ended(
             except SystemExit as request:
                 registry.stop(stopped(request.args[0] - SHELL_SIGNAL_OFFSET, host_name()))
         # Hosts that miss the outcome end their ranks when the tunnel closes, or after the timeout.
-        exit_s = MAX_WAIT_S + STOP_RULES.grace_s + GRACE_S
+        exit_s = MAX_WAIT_S + max(STOP_RULES.grace_s, job.shutdown_timeout_s or 0) + GRACE_S
         if job.sync and registry.outcome == Outcome():
             exit_s = MAX_TIMEOUT_S  # the agents copy the last checkpoint, and notice a lost host
         for position in registry.wait_informed():

@@ -49,7 +49,7 @@ from lasgd.system.signals import INTERRUPTED, STOP_SIGNALS, signal_name
 from lasgd.system.timeouts import POLL_INTERVAL_S
 
 STOP_RULES = StopRules(as_sigterm=set(STOP_SIGNALS) - {signal.SIGINT}, grace_s=30.0)
-"""The ranks get as long to save a checkpoint as under torchrun."""
+"""By default, the ranks get as long to save a checkpoint as under torchrun."""
 SUSPENSION_CHECK_S = 2.0
 ADMISSION_INTERVAL_S = 0.2
 """While a further machine waits for a checkpoint, the positions are reported this often."""
@@ -88,6 +88,8 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         self._stops_in_order = bool(assignment.contacts)
         deferred = [signal.SIGTERM] if self._is_notice_survived else []
         rules = replace(STOP_RULES, deferred=STOP_SIGNALS if self._stops_in_order else deferred)
+        if (shutdown_s := assignment.settings.shutdown_timeout_s) is not None:
+            rules = replace(rules, grace_s=shutdown_s, abort_grace_s=shutdown_s)
         super().__init__(heartbeat, host.invitation.secret, rules, stack)
         self.first_step_s: float | None = None
         """When the local ranks have taken their first step."""
@@ -245,7 +247,8 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         if is_first_step:
             self.first_step_s = now_s
         saved = self._read_saved() if self._read_saved else progress.saved
-        positions = Positions(progress.latest, progress.settled, saved)
+        steps = max(rank.steps for rank in progress.ranks)
+        positions = Positions(progress.latest, progress.settled, saved, steps)
         heartbeat = self._heartbeat
         if positions.latest != heartbeat.report.positions.latest:
             self.last_step_s = now_s

@@ -51,6 +51,8 @@ class StopRules:
     """How long the ranks may then take to save their state, before they are killed."""
     deferred: Collection[int] = ()
     """The signals that only set `first_signal`, until the owner calls `request_stop`."""
+    abort_grace_s: float | None = None
+    """The time between SIGTERM and SIGKILL after a failure, in the place of `GRACE_S`."""
 
 
 LIKE_CTRL_C = StopRules()
@@ -323,8 +325,11 @@ class ProcessSupervisor:
     def _wait_stopped(self, signum: int) -> None:
         """Sends `signum` to all ranks, and kills them after the grace period or another Ctrl-C."""
         count = self._interrupts.count
+        grace_s = self._rules.abort_grace_s
+        if grace_s is None:
+            grace_s = GRACE_S
         wait_stopped(
-            self._running.values(), signum, GRACE_S, lambda: self._interrupts.count > count
+            self._running.values(), signum, grace_s, lambda: self._interrupts.count > count
         )
         self._reap()
 

@@ -20,6 +20,7 @@ from typing import Any, Literal
 from lasgd.errors import ConfigurationError
 from lasgd.records.folder.lock import is_locked
 from lasgd.records.folder.run_info import (
+    JOB_FILE,
     PROGRESS_FILE,
     SETTINGS_FILE,
     STATE_FILE,
@@ -85,7 +86,7 @@ HEARTBEAT_TIMEOUT_S = 15.0
 """A run updates its state every second, and is reported as unresponsive after this long without an
 update."""
 
-_RUN_FILES = (STATE_FILE, PROGRESS_FILE, "run.json", SETTINGS_FILE)
+_RUN_FILES = (STATE_FILE, JOB_FILE, PROGRESS_FILE, "run.json", SETTINGS_FILE)
 
 
 def read_status(folder: Path) -> Status | Literal["running", "vanished"]:

@@ -10,6 +10,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.records.folder.lock import check_unused, lock_folder
 from lasgd.records.folder.progress import read_state
 from lasgd.records.folder.run_info import (
+    JOB_FILE,
     PROGRESS_FILE,
     SETTINGS_FILE,
     STATE_FILE,
@@ -53,7 +54,7 @@ def set_aside_earlier_run(folder: Path) -> None:
 
     subfolders = (folder / f"earlier-{number}" for number in itertools.count(1))
     target = next(path for path in subfolders if not os.path.exists(path))
-    records = [folder / name for name in ("run.json", STATE_FILE, PROGRESS_FILE)]
+    records = [folder / name for name in ("run.json", STATE_FILE, JOB_FILE, PROGRESS_FILE)]
     try:
         with lock_folder(folder):
             for path in filter(Path.exists, [*records, *folder.glob("tensorboard/events.*")]):

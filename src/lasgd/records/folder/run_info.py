@@ -48,6 +48,7 @@ from lasgd.system.files import atomic_write
 from lasgd.system.host import cpu_name
 
 PROGRESS_FILE = "progress.jsonl"
+JOB_FILE = "job-status.json"
 STATE_FILE = "status.json"
 SETTINGS_FILE = "settings.json"
 
