@@ -7,6 +7,7 @@ ignores modes, so there the file gets an access control list.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import hashlib
 import os
@@ -14,7 +15,8 @@ import secrets
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from io import BufferedRandom, BufferedReader
 from pathlib import Path
 
 import platformdirs
@@ -29,6 +31,8 @@ else:
 
 RETRY_TIMEOUT_S = 5.0
 RETRY_INTERVAL_S = 0.02
+MAX_SINGLE_SYNCS = 100
+"""For more files, one flush of their whole file system is faster."""
 
 
 class WriteError(LasgdError, OSError):
@@ -72,6 +76,38 @@ def sync_folder(path: Path) -> None:
             raise
     finally:
         os.close(folder)
+
+
+def sync_all(paths: Collection[Path]) -> None:
+    """Makes files and folders of one file system durable. Skips links and missing paths."""
+    is_many = sys.platform == "linux" and len(paths) > MAX_SINGLE_SYNCS
+    for path in paths:
+        # Windows needs write access, which a program may deny.
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+            if path.is_symlink():
+                continue
+            if is_many:
+                return _sync_file_system(path)
+            if path.is_dir():
+                sync_folder(path)
+            else:
+                with open_shared(path, may_write=host.IS_WINDOWS) as file:
+                    os.fsync(file.fileno())
+
+
+def _sync_file_system(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    finally:
+        os.close(descriptor)
+
+
+def open_shared(path: Path, may_write: bool = False) -> BufferedReader | BufferedRandom:
+    """Opens a file so that its owner can still rename and delete it, also on Windows."""
+    file = win32.open_shared(path, may_write) if sys.platform == "win32" else path
+    return open(file, "rb+") if may_write else open(file, "rb")
 
 
 @contextlib.contextmanager

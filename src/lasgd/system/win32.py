@@ -127,6 +127,17 @@ def create_private_file(path: Path) -> int:
     return msvcrt.open_osfhandle(handle.Detach(), os.O_WRONLY | os.O_NOINHERIT)
 
 
+def open_shared(path: Path, may_write: bool) -> int:
+    """Returns a descriptor that does not keep others from renaming or deleting the file."""
+    access = win32con.GENERIC_READ | (win32con.GENERIC_WRITE if may_write else 0)
+    sharing = win32con.FILE_SHARE_READ | win32con.FILE_SHARE_WRITE | win32con.FILE_SHARE_DELETE
+    with _os_errors():
+        handle = win32file.CreateFile(
+            str(path), access, sharing, None, win32con.OPEN_EXISTING, 0, None
+        )
+    return msvcrt.open_osfhandle(handle.Detach(), os.O_NOINHERIT)
+
+
 def create_private_folder(path: Path) -> None:
     """Creates a new folder that only this user can access, like everything in it."""
     with _os_errors():

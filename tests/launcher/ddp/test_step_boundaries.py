@@ -6,12 +6,14 @@ import threading
 import time
 import types
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 
 from lasgd.launcher.ddp import step_boundaries
 from lasgd.launcher.ddp.step_boundaries import BackgroundWork, StepBoundaries
 from lasgd.launcher.processes.progress_file import ProgressFile, StopRequest
+from lasgd.system.threads import read_other_frames
 
 
 def optimizer():
@@ -67,7 +69,7 @@ def test_a_thread_is_at_work_from_getting_a_job_until_it_has_finished_it(kind):
     server.start()
     with ThreadPoolExecutor(1) as pool:
         pool.submit(int).result()
-        wait_until(lambda: server not in step_boundaries._working_threads())
+        wait_until(lambda: step_boundaries._waits_for_job(read_other_frames()[server]))
         work = BackgroundWork()
         wait_until(lambda: not work.is_active())
         if kind == "new thread":
@@ -80,3 +82,33 @@ def test_a_thread_is_at_work_from_getting_a_job_until_it_has_finished_it(kind):
         wait_until(lambda: not work.is_active())
     jobs.put(None)
     server.join()
+
+
+def test_a_thread_that_polls_is_at_work_while_it_is_not_where_it_was_at_the_first_step():
+    has_job, has_saved, has_ended = (threading.Event() for _ in range(3))
+
+    def poll():
+        while not has_ended.is_set():
+            if has_job.wait(30):
+                has_job.clear()
+                has_saved.wait(30)  # as between two files
+
+    thread = threading.Thread(target=poll, daemon=True)
+    thread.start()
+    wait_until(lambda: has_job._cond._waiters)
+    work = BackgroundWork()
+    wait_until(lambda: not work.is_active())
+    has_job.set()
+    wait_until(lambda: has_saved._cond._waiters)
+    assert work.is_active()
+    has_ended.set()
+    has_saved.set()
+    thread.join()
+
+
+def test_a_process_that_the_rank_has_started_is_at_work_until_it_exits(monkeypatch):
+    monkeypatch.setattr(step_boundaries, "read_other_frames", dict)
+    codes = [0, None]
+    work = BackgroundWork()
+    work.processes[mock.Mock(poll=codes.pop)] = time.perf_counter()
+    assert [work.is_active(), work.is_active()] == [True, False]

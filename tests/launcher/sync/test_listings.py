@@ -6,7 +6,8 @@ import pytest
 
 from lasgd.errors import ConfigurationError, MalformedMessageError
 from lasgd.launcher.sync import listings
-from lasgd.launcher.sync.listings import Changes, Entry, check_listing, merge
+from lasgd.launcher.sync.commits import Changes, Manifest, Merger
+from lasgd.launcher.sync.listings import Entry, check_listing
 from lasgd.launcher.sync.shared_folder import check_folder
 
 FOLDER = Entry("folder", "", 0, 0o755, 0)
@@ -20,6 +21,10 @@ def link(target):
     return Entry("link", target, 0, 0o777, 0)
 
 
+def merge(base, snapshots):
+    return Merger(Manifest(base), len(snapshots)).merge(snapshots)
+
+
 def test_a_version_is_the_union_and_the_first_writer_of_a_path_counts():
     first = Changes({"c": (FOLDER, 5), "c/model": (file(1), 5), "log": (file(1), 5)})
     second = Changes({"c": (FOLDER, 5), "c/random": (file(2), 5), "log": (file(2), 9)})
@@ -28,8 +33,30 @@ def test_a_version_is_the_union_and_the_first_writer_of_a_path_counts():
 
 
 def test_a_folder_that_one_machine_deletes_takes_the_files_of_the_others_with_it():
+    first = Changes({}, {"b": 9, "b/x": 9, "c": 9})
     second = Changes({"c": (FOLDER, 5), "c/random": (file(), 5)})
-    assert merge({"b": FOLDER, "b/x": file()}, [Changes({}, {"b": 0, "c": 9}), second]) == {}
+    assert merge({"b": FOLDER, "b/x": file()}, [first, second]) == {}
+
+
+def test_an_empty_folder_that_one_machine_removes_takes_nothing_with_it():
+    first = Changes({"c/sample": (file(), 0)})
+    assert merge({"c": FOLDER}, [first, Changes({}, {"c": 0})]).keys() == {"c", "c/sample"}
+
+
+def test_only_the_content_that_a_machine_had_counts_as_deleted():
+    merger = Merger(Manifest({"old": file(1), "last": file(2)}), 2)
+    second = Changes({"c": (FOLDER, 5), "c/shard": (file(3), 5)})
+    merger.merge([Changes({"last": (file(4), 5)}, {"old": 9, "c": 9}), second])
+    assert sorted(merger.deleted) == [("last", "2" * 64), ("old", "1" * 64)]
+
+
+def test_a_folder_that_every_machine_renames_keeps_the_new_files_of_all():
+    renamed = {"last": (0, "previous"), "tmp": (1, "last")}
+    snapshots = [
+        Changes({"last": (FOLDER, 5), f"last/{each}": (file(each), 5)}, {}, renamed)
+        for each in (0, 1)
+    ]
+    assert merge({}, snapshots).keys() == {"last", "last/0", "last/1"}
 
 
 def test_a_file_that_may_have_been_written_after_a_deletion_stays():

@@ -3,8 +3,9 @@
 import pytest
 
 from lasgd.launcher.processes.progress_file import MachineProgress, Progress
-from lasgd.launcher.sync.inventory import Inventory, Moment, Version
-from lasgd.launcher.sync.listings import Changes, Entry
+from lasgd.launcher.sync.commits import Changes, Commit, Version
+from lasgd.launcher.sync.inventory import Inventory
+from lasgd.launcher.sync.listings import Entry
 from lasgd.launcher.sync.snapshots import QUIET_S, FolderWatcher, Span
 from lasgd.launcher.sync.version_choice import Report, VersionChooser
 
@@ -16,15 +17,14 @@ class Machine:
 
     def __init__(self, root):
         self.root = root
-        self.position = self.settled = 0
+        self.position = self.settled = self.saved = 0
         self.now_s = 0.0
         self.inventory = Inventory(root, (), pytest.fail)
-        self.watcher = FolderWatcher(
-            self.inventory, Moment("", 1, 0), self.read, lambda: self.now_s
-        )
+        self.watcher = FolderWatcher(self.inventory, self.read, lambda: self.now_s)
 
     def read(self):
-        return MachineProgress([Progress(self.position, self.settled, parameters=1000, pid=2**22)])
+        progress = Progress(self.position, self.settled, steps=self.position, parameters=1000)
+        return MachineProgress([progress._replace(pid=2**22, saved=self.saved)])
 
     def step(self, is_busy=False):
         self.position += 1
@@ -95,7 +95,9 @@ def test_a_thread_that_never_rests_only_delays_the_copy(machine):
     assert machine.copied["model"] == CHECKPOINT
 
 
-@pytest.mark.parametrize(("mode", "size"), [("ab", 5000), ("wb", 10)], ids=["log", "status"])
+@pytest.mark.parametrize(
+    ("mode", "size"), [("ab", 5000), ("wb", 10), ("wb", 5000)], ids=["log", "status", "database"]
+)
 def test_a_file_that_changes_in_every_scan_does_not_block_a_checkpoint(machine, mode, size):
     for number in range(12):
         with open(machine.root / "restless", mode) as file:
@@ -109,8 +111,42 @@ def test_a_file_that_changes_in_every_scan_does_not_block_a_checkpoint(machine, 
 def test_a_checkpoint_that_is_overwritten_in_every_step_is_never_taken_for_a_log(machine):
     for number in range(10):
         (machine.root / "last").write_bytes(b"%d" % number * (2000 + number))
+        machine.saved = machine.position
         machine.step()
     assert machine.copied == {}
+
+
+def test_a_restless_file_is_not_copied_while_it_is_shorter_than_it_has_been(machine):
+    for number in range(10):
+        (machine.root / "last").write_bytes(b"%d" % number * (5000 if number < 8 else 2000))
+        if number == 8:
+            (machine.root / "model").write_bytes(CHECKPOINT)
+        machine.step()
+    assert machine.copied.keys() == {"model"}
+
+
+def test_the_journal_of_a_database_that_comes_and_goes_does_not_block_a_checkpoint(machine):
+    machine.write("model", CHECKPOINT)
+    machine.write("journal", b"x")
+    (machine.root / "journal").unlink()
+    machine.step()
+    assert machine.copied.keys() == {"model"}
+
+
+def test_a_save_that_a_crash_has_cut_off_does_not_become_complete_by_waiting(machine):
+    machine.write("model", CHECKPOINT)
+    machine.step(is_busy=True)
+    machine.now_s += 10 * QUIET_S
+    machine.watcher.poll()
+    assert machine.copied == {}
+
+
+def test_steps_count_only_up_to_the_latest_checkpoint(machine):
+    machine.write("model", CHECKPOINT)
+    for number in range(10):
+        machine.step()
+        machine.write(f"note-{number}", b"small")
+    assert machine.watcher.snapshots[machine.watcher.span.first].steps == 1
 
 
 def test_a_copy_survives_when_the_program_overwrites_the_file_in_place(machine):
@@ -135,18 +171,18 @@ def test_an_unchanged_file_is_not_read_again(machine, monkeypatch):
     assert [path.name for path in read] == ["second"]
 
 
-def changes(name):
-    return Changes({name: (Entry("file", "0" * 64, 1, 0, 0), 0)})
+def changes(name, steps):
+    return Changes({name: (Entry("file", "0" * 64, 1, 0, 0), 0)}, steps=steps)
 
 
 class Team:
+    """The steps of each version are the position at which it has become complete."""
+
     def __init__(self, machines):
-        self.chooser = VersionChooser(
-            machines, {}, lambda position, _: Version(Moment("", 1, position), str(position), 0)
-        )
+        self.chooser = VersionChooser(machines, Commit(), lambda _: None)
 
     def report(self, index, first, last, name=None, **fields):
-        self.chooser.add(index, Report(Span(first, last), name and changes(name), **fields))
+        self.chooser.add(index, Report(Span(first, last), name and changes(name, first), **fields))
         self.chooser.find_newest()
         return self.chooser.choose()
 
@@ -154,19 +190,19 @@ class Team:
 def test_no_version_has_the_files_of_a_leading_rank_without_those_of_a_slower_one():
     team = Team(2)
     team.report(0, 0, 99)
-    assert team.report(1, 101, 105, "random")[0].target is None
-    assert team.report(0, 0, 100)[0].target is None
-    assert team.report(0, 103, 103, "model")[0].target.moment.position == 103
-    assert team.chooser.newest_listing.keys() == {"model", "random"}
+    assert team.report(1, 101, 105, "random")[0].target == Version()
+    assert team.report(0, 0, 100)[0].target == Version()
+    assert team.report(0, 103, 103, "model")[0].target.steps == 103
+    assert team.chooser.newest.manifest.listing.keys() == {"model", "random"}
 
 
 def test_a_target_stays_until_all_machines_with_room_have_it_and_its_files_are_kept():
     team = Team(3)
     team.report(1, 0, 500)
     team.report(2, 0, 500, is_full=True)
-    team.report(0, 101, 200, "a")
-    team.report(0, 201, 300, "b", held="101")
-    plans = team.report(0, 301, 400, "c", held="101")
-    assert plans[0].target.digest == "101" and plans[0].needed == [101, 301]
+    target = team.report(0, 101, 200, "a")[0].target
+    team.report(0, 201, 300, "b", held=target)
+    plans = team.report(0, 301, 400, "c", held=target)
+    assert (plans[0].target, plans[0].copies, plans[0].needed) == (target, 1, [101, 301])
     assert [plan.sources for plan in plans] == [[2, 1], [0], [1]]
-    assert team.report(1, 0, 500, held="101")[0].target.digest == "301"
+    assert team.report(1, 0, 500, held=target)[0].target.steps == 301

@@ -2,11 +2,11 @@
 tests run them.
 """
 
-from decoders import checkpoints, exchanges, network, rounds
+from decoders import checkpoints, exchanges, network, rounds, sync
 from decoders.target import Target
 
 TARGETS: dict[str, Target] = {
     target.name: target
-    for module in (network, rounds, exchanges, checkpoints)
+    for module in (network, rounds, exchanges, checkpoints, sync)
     for target in module.TARGETS
 }

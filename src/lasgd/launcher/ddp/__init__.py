@@ -8,6 +8,7 @@
     failures          decides between a restart, dropping a machine, and the end of the job
     attempts          the registry, which starts each attempt and decides its outcome
     step_boundaries   counts the steps inside each rank's process, and stops it at one
+    folder_access     notices, inside each rank, where a program relies on a shared folder
     program_hooks     the patches that are applied inside each rank's process
     stopping          agrees on the step at which all ranks get a signal
     worker_group      the agent, which runs the ranks of one machine in one attempt

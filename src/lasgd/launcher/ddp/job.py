@@ -182,7 +182,7 @@ class JobRunner:
         if assignment.history.starts:
             self._ended_s = time.perf_counter() - assignment.idle_s
         start = OneStart(heartbeat, assignment, host, self._folder)
-        outcome = start.wait_prepared() or self._wait_ranks(start, heartbeat)
+        outcome = start.wait_prepared(self._job.command) or self._wait_ranks(start, heartbeat)
         summary = start.summarize(outcome, self._ended_s)._replace(culprit=outcome.culprit)
         self._history = assignment.history.add(summary)
         self._has_saved |= summary.has_saved

@@ -54,7 +54,7 @@ class OneStart:
         self._timeout_s = assignment.settings.timeout_s or RESTART_TIMEOUT_S
         self._workers: WorkerGroup | None = None
 
-    def wait_prepared(self) -> Outcome | None:
+    def wait_prepared(self, command: ProgramCommand) -> Outcome | None:
         """Gives the folder of --sync the newest checkpoint. Returns an outcome if that fails."""
         assignment = self.assignment
         name = assignment.name
@@ -64,7 +64,8 @@ class OneStart:
                 self._folder.wait_published(
                     f"{assignment.run_id}-{assignment.attempt}",
                     assignment.contacts,
-                    assignment.history.steps,
+                    command.words,
+                    bool(assignment.history.starts),
                     self._check_undecided,
                     self._timeout_s,
                 )
@@ -103,9 +104,10 @@ class OneStart:
             earlier = EarlierStarts(history.steps, elapsed_s, history.describe_starts())
         folder = self._folder
         read_saved = (lambda: folder.saved) if folder else None
+        sync = str(folder.root) if folder else ""
         with ExitStack() as stack:
             workers = WorkerGroup(
-                self._heartbeat, assignment, self._host, stack, read_saved, earlier
+                self._heartbeat, assignment, self._host, stack, read_saved, earlier, sync
             )
             self._workers = workers
             if folder:
@@ -131,7 +133,7 @@ class OneStart:
         return Start(
             machines=len(self.assignment.ranks),
             ranks=sum(self.assignment.ranks.values()),
-            steps=max(rank.steps for rank in progress.ranks),
+            steps=progress.steps,
             startup_s=max(0.0, first_step_s - previous_end_s),
             training_s=training_s,
             unsaved_s=max(0.0, training_s - kept_s) if outcome.restarts else 0.0,
@@ -145,7 +147,9 @@ class OneStart:
         """After an orderly end, makes a version of what the ranks have left in the folder."""
         has_finished = outcome.exit_code == 0
         is_orderly = has_finished or outcome.cause in ("notice", "arrival", "signal")
-        if not (self._folder and self._workers and is_orderly):
+        # A job that fails for good leaves its last checkpoint on all machines too.
+        has_failed = outcome.cause == "program" and not outcome.restarts
+        if not (self._folder and self._workers and (is_orderly or has_failed)):
             return
 
         def note_signal(signum: int, frame: object) -> None:
@@ -153,11 +157,7 @@ class OneStart:
 
         # A machine that has got its notice gives its files away for as long as it lasts.
         with signal_handler(note_signal, [signal.SIGTERM] if outcome.restarts else []):
-            self._folder.wait_sealed(
-                self._workers.complete_at,
-                self._timeout_s,
-                copies=outcome.cause != "signal",
-                is_leaving=self.signum is not None and not has_finished,
-            )
+            is_leaving = self.signum is not None and outcome.restarts
+            self._folder.wait_sealed(self._workers.complete_at, self._timeout_s, is_leaving)
         if has_finished:
             self._folder.publish_result()

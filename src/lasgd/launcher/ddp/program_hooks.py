@@ -3,7 +3,8 @@
 Besides the replacements of `-m lasgd.ddp`, they replace `init_process_group`, `get_backend` and the
 functions in network/backend/functions.py. They also check at the first optimizer step that
 the program is distributed, and record an uncaught exception for the launcher. If the job may
-restart, they show it the steps and the calls of `torch.save`.
+restart, they show it the steps, the calls of `torch.save` and the processes that the rank starts.
+With --sync, they install folder_access.py.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import functools
 import inspect
 import os
 import re
+import subprocess
 import sys
 import time
 from datetime import timedelta
@@ -22,6 +24,7 @@ from wrapt import register_post_import_hook
 
 from lasgd.ddp import patching
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
+from lasgd.launcher.ddp.folder_access import REMEDY, FolderAccess, locate
 from lasgd.launcher.ddp.step_boundaries import StepBoundaries
 from lasgd.launcher.processes.progress_file import ProgressFile, progress_path
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
@@ -32,6 +35,8 @@ INITIALIZED_FILE = "initialized"
 REFUSAL_FILE = "refusal"
 """The files in `Launch.folder` by which a rank informs its launcher. The first holds the seconds of
 the process group's timeout."""
+PUBLISHED_FILE = "published"
+"""With `Launch.sync`, the launcher creates it before it starts the ranks."""
 RANK_PID = "LASGD_RANK_PID"
 """The environment variable with the ID of the process that has called `init_process_group`. Child
 processes inherit it."""
@@ -66,6 +71,7 @@ class _ProgramHooks:
         self._torch = torch
         self._has_stepped = False
         self._boundaries: StepBoundaries | None = None
+        self._access: FolderAccess | None = None
         self._backend: str | None = None  # which the program has asked for
         if os.environ.get("TORCHELASTIC_RUN_ID", launch.run_id) != launch.run_id:
             _refuse(launch, NESTED_LAUNCHER)
@@ -75,6 +81,14 @@ class _ProgramHooks:
                 torch._disable_dynamo(functools.partial(self._count_step))
             )
             torch.save = self._wrap_save(torch.save)
+            subprocess.Popen.__init__ = self._wrap_popen(subprocess.Popen.__init__)
+        if launch.sync:
+            refuse = functools.partial(_refuse, launch)
+            published_ns = Path(launch.folder, PUBLISHED_FILE).stat().st_ctime_ns
+            self._access = FolderAccess(
+                Path(launch.sync), published_ns, self._add_to_counter, refuse
+            )
+            self._access.install(torch)
         dist = torch.distributed
         if dist.is_available():
             self._original = dist.init_process_group
@@ -145,7 +159,22 @@ class _ProgramHooks:
         if self._boundaries is None:
             file = ProgressFile(progress_path(launch.folder, launch.rank))
             self._boundaries = StepBoundaries(file, len(launch.hosts))
-        self._boundaries.before_step(optimizer)
+        position = self._boundaries.before_step(optimizer)
+        if self._access:
+            self._access.note_step(position)
+
+    def _add_to_counter(self, key: str, amount: int) -> int:
+        """Raises ValueError while there is no process group."""
+        return self._torch.distributed.distributed_c10d._get_default_store().add(key, amount)
+
+    def _wrap_popen(self, original: Any) -> Any:
+        @functools.wraps(original)
+        def initialize(process: subprocess.Popen, *args: Any, **kwargs: Any) -> None:
+            original(process, *args, **kwargs)
+            if self._boundaries:
+                self._boundaries.background.processes[process] = time.perf_counter()
+
+        return initialize
 
     def _wrap_save(self, original: Any) -> Any:
         @functools.wraps(original)
@@ -174,6 +203,10 @@ def _on_exception(launch: Launch, previous: Any, kind: type, error: Any, traceba
 
         # This rank may exit before the one that has caused it, and must not be taken for the cause.
         error = PeerError(read_failure() or f"Gloo has lost another rank: {error}")
+    is_missing = launch.sync and isinstance(error, FileNotFoundError)
+    if is_missing and locate(Path(launch.sync), error.filename):
+        hint = f"{error}. If another machine has written it: {REMEDY}"
+        error = FileNotFoundError(hint).with_traceback(traceback)
     # A parent, such as `accelerate launch`, only raises that its child has failed.
     if _is_rank() or not os.path.exists(os.environ.get(ERROR_FILE, "")):
         record_error(error)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import subprocess
 import sys
 import threading
 import time
+import traceback
+import weakref
+from collections.abc import MutableMapping
 from types import FrameType
 from typing import Any
 
@@ -17,6 +21,8 @@ from lasgd.system.threads import read_other_frames
 MAX_HOLD_S = 5.0
 """How long a rank waits for the machines to agree on the step at which all ranks stop."""
 HOLD_INTERVAL_S = 0.005
+MAX_SAVE_S = 30.0
+"""A process that runs for longer is a service, and only its open files show that it is saving."""
 
 _WAITING_MODULES = ("threading", "selectors", "multiprocessing.connection")
 
@@ -31,11 +37,11 @@ class StepBoundaries:
         self._earlier = self._progress = file.read_progress()
         self._steps = 0
         self._stepped: set[int] = set()  # the optimizers of the current step
-        self._background = BackgroundWork()
+        self.background = BackgroundWork()
         self._has_held = self._has_stopped = False
 
-    def before_step(self, optimizer: Any) -> None:
-        """Shows the new position, and follows a request to stop."""
+    def before_step(self, optimizer: Any) -> int:
+        """Shows and returns the new position, and follows a request to stop."""
         if id(optimizer) in self._stepped or not self._stepped:
             self._stepped.clear()
             self._steps += 1
@@ -47,7 +53,7 @@ class StepBoundaries:
         progress = self._progress._replace(
             position=position, steps=self._earlier.steps + self._steps, pid=os.getpid()
         )
-        if not self._background.is_active():
+        if not self.background.is_active():
             progress = progress._replace(settled=position)
         if self._steps == 1:
             share = _count_parameters(optimizer) // self._world_size
@@ -56,6 +62,7 @@ class StepBoundaries:
         self._file.write_progress(progress)
         if not self._has_stopped and self._file.read_request().signum:
             self._follow_request()
+        return position
 
     def add_save(self) -> None:
         """Notes that the program saves something. Any thread may call it."""
@@ -82,39 +89,48 @@ class StepBoundaries:
 class BackgroundWork:
     """Tells whether another thread or process of this rank may be in the middle of a save.
 
-    It cannot know what they do. A wrong "yes" only delays the copy of a checkpoint.
+    It cannot know what they do, so all that is not known to rest is at work. A wrong "yes" only
+    delays the copy of a checkpoint.
     """
 
     def __init__(self) -> None:
-        self._permanent: set[object] | None = None  # at work ever since the first step
+        self.processes: dict[subprocess.Popen, float] = {}
+        """The processes that the rank has started after its first step, with their start times."""
+        self._services: set[object] | None = None  # the processes that are older than that step
+        # Where each thread was first seen waiting. One that polls is saving when it is elsewhere.
+        self._homes: MutableMapping[threading.Thread, object] = weakref.WeakKeyDictionary()
 
     def is_active(self) -> bool:
         """Returns whether any work is in progress that has begun after the first call."""
-        working: set[object] = set(_working_threads())
         # The workers of a DataLoader are daemons.
-        working.update(child for child in multiprocessing.active_children() if not child.daemon)
-        if self._permanent is None:
-            self._permanent = working
-        self._permanent &= working
-        return working != self._permanent
+        children = {child for child in multiprocessing.active_children() if not child.daemon}
+        is_working = False
+        for thread, frame in read_other_frames().items():
+            if not thread.name.startswith("lasgd") and not _waits_for_job(frame):
+                place = _locate(frame)
+                # Python waits for other threads at its exit, so their waits are part of their work.
+                is_waiting = thread.daemon and frame.f_globals.get("__name__") in _WAITING_MODULES
+                if self._services is None or is_waiting:
+                    self._homes.setdefault(thread, place)
+                is_working |= self._homes.get(thread) != place
+        if self._services is None:
+            self._services = set(children)
+        for process, started_s in list(self.processes.items()):
+            if process.poll() is not None or time.perf_counter() - started_s > MAX_SAVE_S:
+                del self.processes[process]
+        return is_working or bool(self.processes or children - self._services)
 
 
-def _working_threads() -> list[threading.Thread]:
-    return [
-        thread
-        for thread, frame in read_other_frames().items()
-        if not thread.name.startswith("lasgd") and not _is_idle(frame, thread.daemon)
-    ]
-
-
-def _is_idle(frame: FrameType, is_daemon: bool) -> bool:
-    """Returns whether a thread waits for work in the standard library."""
+def _waits_for_job(frame: FrameType) -> bool:
+    """Returns whether a thread is an idle worker of a pool, or waits at a queue."""
     module = frame.f_globals.get("__name__")
     caller = frame.f_back.f_globals.get("__name__") if frame.f_back else None
-    if module == "concurrent.futures.thread" or (module, caller) == ("threading", "queue"):
-        return True
-    # Python waits for other threads at its exit, so their waits count as part of their work.
-    return is_daemon and module in _WAITING_MODULES
+    return module == "concurrent.futures.thread" or (module, caller) == ("threading", "queue")
+
+
+def _locate(frame: FrameType) -> list[tuple[object, int]]:
+    """Returns the code and the line of each call on a thread's stack."""
+    return [(each.f_code, line) for each, line in traceback.walk_stack(frame)]
 
 
 def _count_passes() -> int:

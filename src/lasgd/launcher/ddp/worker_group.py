@@ -81,8 +81,9 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         stack: contextlib.ExitStack,
         read_saved: Callable[[], int] | None = None,
         earlier: EarlierStarts | None = None,
+        sync: str = "",
     ):
-        """With --sync, `read_saved` returns the position of the latest checkpoint in the folder."""
+        """With --sync, `read_saved` returns the position of the latest checkpoint in `sync`."""
         # A checkpoint can be relied on only if the signal has reached all ranks at the same step.
         self._is_notice_survived = assignment.survives_notice
         self._stops_in_order = bool(assignment.contacts)
@@ -119,7 +120,10 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
             folder=str(self._folder),
             timeout_s=assignment.settings.timeout_s,
             earlier=earlier,
+            sync=sync if len(assignment.ranks) > 1 else "",
         )
+        if sync:
+            (self._folder / program_hooks.PUBLISHED_FILE).touch()
         self._files: list[ProgressFile] = []
         if assignment.settings.max_restarts or assignment.contacts:
             ranks = range(self._launch.rank, self._launch.rank + assignment.ranks[assignment.name])
@@ -247,8 +251,7 @@ class WorkerGroup(Agent[AttemptReport, AttemptStatus]):
         if is_first_step:
             self.first_step_s = now_s
         saved = self._read_saved() if self._read_saved else progress.saved
-        steps = max(rank.steps for rank in progress.ranks)
-        positions = Positions(progress.latest, progress.settled, saved, steps)
+        positions = Positions(progress.latest, progress.settled, saved, progress.steps)
         heartbeat = self._heartbeat
         if positions.latest != heartbeat.report.positions.latest:
             self.last_step_s = now_s

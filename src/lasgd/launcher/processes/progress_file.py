@@ -55,6 +55,11 @@ class MachineProgress(NamedTuple):
         return max(rank.position for rank in self.ranks)
 
     @property
+    def steps(self) -> int:
+        """The optimizer steps of the fastest rank."""
+        return max(rank.steps for rank in self.ranks)
+
+    @property
     def settled(self) -> int:
         """The position before which all ranks have written whatever they had begun to write."""
         return min(rank.settled for rank in self.ranks)

@@ -19,7 +19,7 @@ from msgspec import Meta, Struct
 
 from lasgd.errors import MalformedMessageError
 from lasgd.launcher.sync.listings import Digest, pack, unpack
-from lasgd.launcher.sync.objects import DamagedObjectError, ObjectStore
+from lasgd.launcher.sync.objects import RECEIVED, DamagedObjectError, ObjectStore
 from lasgd.network.messaging.message_stream import Message, Priority
 from lasgd.network.messaging.messenger import Messenger
 from lasgd.network.messaging.protocol import Count
@@ -60,6 +60,8 @@ class Goal:
     """Whether the transfer leaves the link to the training."""
     reserve_bytes: int = 0
     """How much of the disk must stay free."""
+    prefixes: dict[str, str] = field(default_factory=dict)
+    """For some objects, an object of this machine with which they may begin."""
     received_bytes: int = 0
     error: OSError | MalformedMessageError | None = None
     ended: threading.Event = field(default_factory=threading.Event)
@@ -135,10 +137,13 @@ class Transfer:
     def _wait_fetched(self, goal: Goal) -> None:
         """Returns once `goal` is reached or replaced."""
         store = self._store
-        goal.missing = {key: size for key, size in goal.missing.items() if not store.has(key, size)}
+        goal.missing = store.find_missing(goal.missing)
         if goal.missing:
             needed = sum(size - store.received_bytes(key) for key, size in goal.missing.items())
             store.require_room(needed + goal.reserve_bytes)
+        # A wrong guess fails the check of the digest, and then the whole object is fetched.
+        for digest in goal.missing.keys() & goal.prefixes.keys():
+            store.begin_with(digest, goal.prefixes[digest])
         while goal.missing and self._goal is goal:
             for source in goal.sources:
                 self._wait_drained(goal, source)
@@ -155,8 +160,8 @@ class Transfer:
                 if not received or digest not in goal.missing:
                     del queue[digest]
 
-    def _wait_batch(self, goal: Goal, source: str, batch: Sequence[str]) -> int:
-        """Requests pieces of these objects, and returns how many have arrived."""
+    def _wait_batch(self, goal: Goal, source: str, batch: Sequence[str]) -> bool:
+        """Requests pieces of these objects, and returns whether any has arrived."""
         if source in self._asked:  # for an earlier goal
             self._wait_reply(goal, source)
         wanted = [(key, self._store.received_bytes(key)) for key in batch if key in goal.missing]
@@ -170,7 +175,7 @@ class Transfer:
             self._max_bytes = max(MIN_REPLY_BYTES, self._max_bytes // 2)
         elif sum(len(content) for *_, content in reply) >= self._max_bytes:
             self._max_bytes = min(MAX_REPLY_BYTES, self._max_bytes * 2)
-        return sum(self._store_piece(goal, *piece) for piece in reply)
+        return self._store_reply(goal, reply)
 
     def _wait_reply(self, goal: Goal, source: str) -> _Reply:
         while self._goal is goal and not self._messenger.link(source).is_closed:
@@ -181,19 +186,22 @@ class Transfer:
             self._asked.discard(source)
         return []
 
-    def _store_piece(self, goal: Goal, digest: str, offset: int, content: bytes) -> bool:
-        size = goal.missing.get(digest)
-        if size is None or not (content or offset == size):
-            return False
+    def _store_reply(self, goal: Goal, reply: _Reply) -> bool:
+        earlier_bytes = goal.received_bytes
+        complete = set()
         try:
-            self._store.receive(digest, size, offset, content)
-        except DamagedObjectError:
-            self._damaged.append(digest)
-            return False
+            for digest, offset, content in reply:
+                size = goal.missing.get(digest)
+                try:
+                    if size is not None and self._store.receive(digest, size, offset, content):
+                        complete.add(digest)
+                    goal.received_bytes += len(content)
+                except DamagedObjectError:
+                    self._damaged.append(digest)
+            self._store.commit(complete, RECEIVED)
         except FileNotFoundError:  # the program has deleted the folder, or the goal is obsolete
             self._store.create()
             return False
-        goal.received_bytes += len(content)
-        if self._store.has(digest, size):
+        for digest in complete:
             del goal.missing[digest]
-        return True
+        return bool(complete) or goal.received_bytes > earlier_bytes

@@ -1,24 +1,27 @@
-"""Describes the contents of a folder, and merges the changes that several machines have made."""
+"""Describes the contents of a folder, and checks the descriptions of other machines."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import posixpath
 import re
 import stat
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path, PurePath
 from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from lasgd.errors import ConfigurationError
 from lasgd.network.messaging.protocol import Count, malformed, require
 
 STORE_NAME = ".lasgd-sync"
 """The hidden subfolder that holds everything that --sync writes for itself."""
+RENAMES_FILE = "renames"
+"""The file in the store to which the ranks add a line for each folder that they rename."""
 MAX_FILES = 100_000
 MAX_BYTES = 10**12
 
@@ -58,15 +61,6 @@ class Entry(NamedTuple):
 
 Listing = dict[str, Entry]
 """The entries by their paths, which are relative and have forward slashes."""
-
-
-class Changes(Struct, frozen=True):
-    """How the folder of one machine differs from the listing with which a start has begun."""
-
-    written: dict[str, tuple[Entry, Count]] = {}
-    """Each entry, with a position by which it had been written."""
-    removed: dict[str, Count] = {}
-    """Each path that is gone, with a position before which it still existed."""
 
 
 def scan(root: Path, ignored: Collection[str] = ()) -> dict[str, Stat]:
@@ -119,8 +113,13 @@ def _too_large(root: Path, limit: str) -> ConfigurationError:
 def read_link(root: Path, path: str) -> str | None:
     """Returns the normalized, relative target of a link, or None if it leaves the folder."""
     folder = (root / path).parent
-    target = PurePath(os.path.relpath(folder / os.readlink(root / path), folder)).as_posix()
-    return target if _stays_inside(path, target) else None
+    target = folder / os.readlink(root / path)
+    # The program may know the folder by another path, which leads through a link itself.
+    for place in (target, Path(os.path.realpath(target))):
+        relative = PurePath(os.path.relpath(place, folder)).as_posix()
+        if _stays_inside(path, relative):
+            return relative
+    return None
 
 
 def _stays_inside(path: str, target: str) -> bool:
@@ -131,6 +130,7 @@ def _stays_inside(path: str, target: str) -> bool:
     return resolved == "." or is_plain(resolved)
 
 
+@functools.lru_cache(MAX_FILES)  # each version has nearly the same paths
 def is_plain(path: str) -> bool:
     """Returns whether a path names, on this system, something in the folder but not its store."""
     parts = tuple(path.split("/"))
@@ -148,59 +148,20 @@ def parents(path: str) -> Iterator[str]:
         yield path
 
 
-def merge(base: Listing, changes: Sequence[Changes]) -> Listing:
-    """Returns what a shared folder would contain. Of several writers of a path, the first counts.
-
-    A machine that removes a folder also removes what others had written to their copies of it.
-    """
-    removed: dict[str, int] = {}
-    for each in changes:
-        for path, position in each.removed.items():
-            removed[path] = max(position, removed.get(path, 0))
-
-    def remains(path: str, position: int) -> bool:
-        return all(removed.get(each, -1) <= position for each in (path, *parents(path)))
-
-    every = dict(base)
-    merged = {path: entry for path, entry in base.items() if remains(path, -1)}
-    for each in reversed(changes):
-        for path, (entry, position) in each.written.items():
-            every[path] = entry
-            if remains(path, position):
-                merged[path] = entry
-    for path in list(merged):
-        for folder in parents(path):
-            merged.setdefault(folder, every.get(folder) or _PLAIN_FOLDER)
-    return {
-        path: entry
-        for path, entry in merged.items()
-        if all(merged[folder].kind == "folder" for folder in parents(path))
-    }
-
-
-_PLAIN_FOLDER = Entry("folder", "", 0, 0o755, 0)
-
-
 def objects_of(listing: Mapping[str, Entry]) -> dict[str, int]:
     """Returns the size of each content that the files of a listing have, by its digest."""
     return {entry.content: entry.size for entry in listing.values() if entry.kind == "file"}
 
 
-def check_entries(entries: Mapping[str, Entry], sender: str) -> None:
-    """Raises MalformedMessageError for a path or a link that leaves the folder."""
-    for path, entry in entries.items():
+def check_listing(listing: Listing, sender: str) -> None:
+    """Raises MalformedMessageError for a path that leaves the folder, or leads through a link."""
+    folders = {path for path, entry in listing.items() if entry.kind == "folder"}
+    others = {path.casefold() for path in listing.keys() - folders}
+    for path, entry in listing.items():
         is_inside = is_plain(path) and (entry.kind != "link" or _stays_inside(path, entry.content))
         require(is_inside, sender, "its files", f"{path} leads out of the folder of --sync")
         is_named = entry.kind != "file" or DIGEST.match(entry.content)
         require(is_named, sender, "its files", f"{path} has no digest")
-
-
-def check_listing(listing: Listing, sender: str) -> None:
-    """Like `check_entries`, but also refuses a path that leads through a link of the listing."""
-    check_entries(listing, sender)
-    folders = {path for path, entry in listing.items() if entry.kind == "folder"}
-    others = {path.casefold() for path in listing.keys() - folders}
-    for path in listing:
         parent = path.rpartition("/")[0]
         is_direct = not parent or (parent in folders and parent.casefold() not in others)
         require(is_direct, sender, "its files", f"{path} leads through a link or a file")

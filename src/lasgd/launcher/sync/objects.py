@@ -10,15 +10,17 @@ import errno
 import hashlib
 import os
 import shutil
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from lasgd.launcher.sync.listings import STORE_NAME
+from lasgd.launcher.sync.listings import RENAMES_FILE, STORE_NAME
 from lasgd.system import files
 
 BLOCK_BYTES = 2**20
-_PART = ".part"
+COPIED = ".new"
+RECEIVED = ".part"
+"""The suffixes of objects before `ObjectStore.commit`."""
 
 
 class DamagedObjectError(OSError):
@@ -28,8 +30,8 @@ class DamagedObjectError(OSError):
 class ObjectStore:
     """Holds complete objects, and the beginnings of others. Its methods raise OSError.
 
-    Threads share only the file system, in which an object appears by a rename. The program may
-    delete the whole store at any time.
+    Threads share only the file system, in which an object appears by a rename once it is durable.
+    The program may delete the whole store at any time.
     """
 
     def __init__(self, root: Path):
@@ -40,13 +42,19 @@ class ObjectStore:
 
     def create(self) -> None:
         """Creates the store's folders, unless they exist."""
-        self.root.mkdir(parents=True, exist_ok=True)
-        self.folder.mkdir(mode=0o700, exist_ok=True)
-        self._objects.mkdir(exist_ok=True)
+        if not self._objects.is_dir():
+            self.root.mkdir(parents=True, exist_ok=True)
+            self.folder.mkdir(mode=0o700, exist_ok=True)
+            self._objects.mkdir(exist_ok=True)
+            files.sync_all([self.folder, self.root, self.root.parent])
 
     def has(self, digest: str, size: int) -> bool:
         """Returns whether the object is complete."""
         return _size_of(os.path.join(self._objects, digest)) == size
+
+    def find_missing(self, objects: Mapping[str, int]) -> dict[str, int]:
+        """Returns the sizes of those `objects` that are not complete."""
+        return {digest: size for digest, size in objects.items() if not self.has(digest, size)}
 
     def require_room(self, size: int) -> None:
         """Raises OSError unless the disk has `size` free bytes."""
@@ -57,17 +65,27 @@ class ObjectStore:
     def add_file(self, path: Path, size: int, on_block: Callable[[], None]) -> tuple[str, int]:
         """Copies up to `size` bytes of a file, and returns the digest and the size of the copy.
 
-        `on_block` may raise an exception to end the copy.
+        It becomes an object with `commit`. `on_block` may raise an exception to end the copy.
         """
         temporary = self._objects / f"{os.urandom(8).hex()}.tmp"
         try:
-            with open(path, "rb") as source, open(temporary, "wb") as target:
+            with files.open_shared(path) as source, open(temporary, "wb") as target:
                 digest = _copy(source, target, size, on_block)
                 size = target.tell()
-            files.replace(temporary, self._objects / digest)
+            files.replace(temporary, self._objects / (digest + COPIED))
         finally:
             temporary.unlink(missing_ok=True)
         return digest, size
+
+    def commit(self, digests: Collection[str], suffix: str, others: Sequence[Path] = ()) -> None:
+        """Makes new objects and `others` durable, which for many is much faster all at once."""
+        if not digests:
+            return
+        paths = [self._objects / (digest + suffix) for digest in digests]
+        files.sync_all([*paths, *others])
+        for path in paths:
+            files.replace(path, path.with_suffix(""))
+        files.sync_folder(self._objects)
 
     def add_bytes(self, content: bytes) -> str:
         """Stores `content`, and returns its digest."""
@@ -93,16 +111,22 @@ class ObjectStore:
 
     def received_bytes(self, digest: str) -> int:
         """Returns the size of the beginning that `receive` has stored of an object."""
-        return _size_of(os.path.join(self._objects, digest + _PART)) or 0
+        return _size_of(os.path.join(self._objects, digest + RECEIVED)) or 0
 
-    def receive(self, digest: str, size: int, offset: int, content: bytes) -> None:
-        """Continues an object, and verifies it once it has `size` bytes. Only one thread calls it.
+    def begin_with(self, digest: str, prefix: str) -> None:
+        """Takes the object `prefix` as the beginning of another, as it is for a log."""
+        if not self.received_bytes(digest):
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copyfile(self._objects / prefix, self._objects / (digest + RECEIVED))
+
+    def receive(self, digest: str, size: int, offset: int, content: bytes) -> bool:
+        """Continues an object, and returns whether it is ready for `commit`. One thread calls it.
 
         It ignores content that does not come next. Raises DamagedObjectError.
         """
         if offset != self.received_bytes(digest):
-            return
-        part = self._objects / (digest + _PART)
+            return False
+        part = self._objects / (digest + RECEIVED)
         with open(part, "ab+") as file:
             *place, hasher = self._receiving
             if place != [digest, offset]:
@@ -113,20 +137,21 @@ class ObjectStore:
         hasher.update(content)
         if offset + len(content) < size:
             self._receiving = digest, offset + len(content), hasher
-        elif hasher.hexdigest() == digest:
-            files.replace(part, self._objects / digest)
-        else:
+            return False
+        if hasher.hexdigest() != digest:
             self._discard(part)
+        return True
 
     def remove_except(self, digests: Collection[str]) -> None:
         """Deletes all other objects, and their beginnings."""
         with contextlib.suppress(FileNotFoundError):
             for name in os.listdir(self._objects):
-                if name.removesuffix(_PART) not in digests:
+                if name.removesuffix(RECEIVED) not in digests:
                     files.remove(self._objects / name)
 
     def dissolve(self) -> None:
         """Deletes all objects, and the store itself unless it has anything else."""
+        files.remove(self.folder / RENAMES_FILE)
         shutil.rmtree(self._objects, ignore_errors=True)
         with contextlib.suppress(OSError):
             self.folder.rmdir()

@@ -1,8 +1,8 @@
 """Makes a folder equal to a version, while no program is running in it.
 
 1. Every missing file is copied from the store to a hidden place. A full disk ends here, at no cost.
-2. Whatever the version lacks is set aside.
-3. The new files are renamed into place.
+2. Whatever the version lacks goes through `_take_out`, which alone may remove a user's file.
+3. The new files are renamed into place, and never over another file.
 
 After a crash in between, the next command begins with the same steps.
 """
@@ -10,27 +10,52 @@ After a crash in between, the next command begins with the same steps.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import itertools
 import os
 import shutil
+from collections.abc import Collection
 from pathlib import Path
 
 from lasgd.errors import ConfigurationError
-from lasgd.launcher.sync.inventory import Inventory, KnownFile, Moment
-from lasgd.launcher.sync.listings import Entry, Listing, Stat, objects_of, read_link, read_stat
+from lasgd.launcher.sync.commits import Commit, Manifest
+from lasgd.launcher.sync.inventory import Inventory
+from lasgd.launcher.sync.listings import Entry, Listing, Stat, objects_of, read_stat
 from lasgd.launcher.sync.objects import DamagedObjectError
+from lasgd.launcher.sync.state_file import KnownFile
 from lasgd.system import files
 
 SET_ASIDE = "set-aside"
 
 
-def publish(inventory: Inventory, listing: Listing, moment: Moment) -> Path | None:
-    """Publishes the `listing` of a `moment`, and returns where files were set aside, if anywhere.
+def adopt(inventory: Inventory, commit: Commit) -> None:
+    """Makes `commit` the only version, and publishes it. Raises OSError and ConfigurationError."""
+    for version, manifest in inventory.state.commits:
+        if version.digest not in commit.manifest.ancestors:
+            _rescue(inventory, manifest.listing, commit.manifest.listing)
+    inventory.state.left = None
+    inventory.keep([commit])
+    publish(inventory, commit)
+    inventory.keep([commit])
 
-    Raises OSError and ConfigurationError.
-    """
+
+def _rescue(inventory: Inventory, dropped: Listing, chosen: Listing) -> None:
+    """Sets aside the files of a dropped version that only the store has."""
+    aside = _find_place(inventory)
+    chosen_objects = objects_of(chosen)
+    for path, entry in dropped.items():
+        is_visible = inventory.find(path, read_stat(inventory.root / path)) == entry
+        is_safe = is_visible or entry.content in chosen_objects
+        if entry.kind == "file" and not is_safe and inventory.store.has(entry.content, entry.size):
+            (aside / path).parent.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(DamagedObjectError):
+                inventory.store.copy_out(entry.content, aside / path)
+    _announce(inventory, aside)
+
+
+def publish(inventory: Inventory, commit: Commit, spared: Collection[str] = ()) -> None:
+    """Leaves the `spared` paths as they are. Raises OSError and ConfigurationError."""
     root = inventory.root
+    listing = commit.manifest.listing
     found = inventory.scan()
     equal = {path for path in found if _is_equal(inventory, path, found[path], listing.get(path))}
     absent = sorted(listing.keys() - equal)  # a folder comes before its contents
@@ -45,41 +70,34 @@ def publish(inventory: Inventory, listing: Listing, moment: Moment) -> Path | No
     staging = inventory.store.folder / "staging"
     try:
         staged = _stage(inventory, {path: listing[path] for path in absent}, staging)
-        unwanted = {path: status for path, status in found.items() if path not in equal}
-        aside = _clear(inventory, unwanted)
+        unwanted = {path: found[path] for path in found.keys() - equal - set(spared)}
+        _take_out(inventory, unwanted, commit.manifest)
         for path in absent:
             if listing[path].kind == "folder":
                 (root / path).mkdir(listing[path].mode | 0o700, parents=True, exist_ok=True)
-            elif not os.path.lexists(root / path):  # such as the file that takes our output
+            elif os.path.lexists(root / path):  # such as the file that takes our output
+                continue
+            else:
                 files.replace(staged[path], root / path)
+            equal.add(path)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 
-    known = {}
-    for path, entry in listing.items():
-        earlier = inventory.find(path, found[path]) if path in equal else None
-        if entry.kind != "link" and (path in found or path in absent):
+    inventory.state.known = {}
+    for path in equal:
+        entry = listing[path]
+        if entry.kind != "link":
             os.utime(root / path, ns=(entry.modified_ns, entry.modified_ns))
-        is_foreign = path in equal and (earlier is None or earlier.written is None)
         if status := read_stat(root / path):
-            known[path] = KnownFile(
-                status, entry, None if is_foreign else moment._replace(position=0)
-            )
-    inventory.known = known
-    return aside
+            inventory.state.known[path] = KnownFile(status, entry)
+    files.sync_all({(root / path).parent for path in (*absent, *unwanted)})
+    inventory.state.published = commit.version
 
 
 def _is_equal(inventory: Inventory, path: str, status: Stat, entry: Entry | None) -> bool:
     if entry is None or (entry.kind, entry.size) != (status.kind, status.size):
         return False
-    if entry.kind == "folder":
-        return True
-    if entry.kind == "link":
-        return read_link(inventory.root, path) == entry.content
-    if known := inventory.find(path, status):
-        return known.entry.content == entry.content
-    with open(inventory.root / path, "rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest() == entry.content
+    return inventory.identify(path, status) == entry.content
 
 
 def _stage(inventory: Inventory, entries: Listing, staging: Path) -> dict[str, Path]:
@@ -95,39 +113,34 @@ def _stage(inventory: Inventory, entries: Listing, staging: Path) -> dict[str, P
             staged[path].chmod(entry.mode | 0o400)
         elif entry.kind == "link":
             staged[path].symlink_to(entry.content)
+    files.sync_all(staged.values())
     return staged
 
 
-def _clear(inventory: Inventory, unwanted: dict[str, Stat]) -> Path | None:
-    """Removes the `unwanted` paths from the folder, and returns where it has put any."""
+def _take_out(inventory: Inventory, unwanted: dict[str, Stat], manifest: Manifest) -> None:
+    """Deletes the files whose very content the program has deleted, and sets the others aside."""
     aside = _find_place(inventory)
+    deleted = set(manifest.deleted)
+    deleted_paths = {path for path, _ in deleted}  # no other file needs to be read
     for path in sorted(unwanted, reverse=True):  # a folder comes after its contents
         source = inventory.root / path
         if unwanted[path].kind == "folder":
-            with contextlib.suppress(OSError):  # it has something that the scan omits
+            with contextlib.suppress(OSError):  # it has something that stays
                 source.rmdir()
+        elif path in deleted_paths and (path, inventory.identify(path, unwanted[path])) in deleted:
+            files.remove(source)
         else:
-            inventory.store.create()
             (aside / path).parent.mkdir(parents=True, exist_ok=True)
             files.replace(source, aside / path)
-    return aside if aside.exists() else None
-
-
-def set_versions_aside(inventory: Inventory, chosen: Listing) -> Path | None:
-    """Copies the files that only the store has, and that `chosen` lacks, out of the store."""
-    aside = _find_place(inventory)
-    visible = {inventory.find(path, status) for path, status in inventory.scan().items()}
-    safe = {known.entry.content for known in visible if known} | objects_of(chosen).keys()
-    for number, version in enumerate(inventory.versions):
-        with contextlib.suppress(FileNotFoundError, DamagedObjectError):
-            for path, entry in inventory.read_listing(version).items():
-                if entry.content not in safe and inventory.store.has(entry.content, entry.size):
-                    target = aside / str(number) / path
-                    target.parent.mkdir(parents=True, exist_ok=True)
-                    inventory.store.copy_out(entry.content, target)
-    return aside if aside.exists() else None
+    _announce(inventory, aside)
 
 
 def _find_place(inventory: Inventory) -> Path:
     places = (inventory.store.folder / SET_ASIDE / str(number) for number in itertools.count(1))
     return next(place for place in places if not place.exists())
+
+
+def _announce(inventory: Inventory, aside: Path) -> None:
+    if aside.exists():
+        files.sync_all([*aside.rglob("*"), aside, aside.parent, inventory.store.folder])
+        inventory.warn(f"files that are not part of the newest checkpoint were moved to {aside}")

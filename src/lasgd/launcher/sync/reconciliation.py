@@ -1,36 +1,27 @@
-"""Before a start, all machines agree on the newest complete version, and each fetches it.
+"""Before a start, all machines agree on the complete version with the longest training.
 
 Every machine decides alike, from what all have sent:
 
 1. Each says which versions it knows, and what a user has changed in its folder.
-2. Each fetches the listings of the candidates, and says which of their files it lacks.
-3. The newest candidate whose every file some machine has is merged with the users' changes.
+2. Each fetches the manifests of the candidates, and says which of their files it lacks.
+3. The best candidate whose every file some machine has is merged with the users' changes.
 """
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec import Struct
 
 from lasgd.errors import PeerError, format_bytes
+from lasgd.launcher.sync.commits import Changes, Commit, Merger, Version
 from lasgd.launcher.sync.fetching import Goal, Transfer
-from lasgd.launcher.sync.inventory import Inventory, Moment, Version
-from lasgd.launcher.sync.listings import (
-    Changes,
-    Digest,
-    Listing,
-    check_entries,
-    check_listing,
-    merge,
-    objects_of,
-    unpack,
-)
-from lasgd.launcher.sync.replication import Base, Team
-from lasgd.network.messaging.protocol import Count, Label
+from lasgd.launcher.sync.inventory import Inventory
+from lasgd.launcher.sync.listings import Digest, check_listing, objects_of, unpack
+from lasgd.launcher.sync.replication import Team
+from lasgd.network.messaging.protocol import Label
 from lasgd.system.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 
 ANNOUNCE_AFTER_S = 2.0
@@ -39,24 +30,14 @@ ANNOUNCE_AFTER_S = 2.0
 class Holdings(Struct, frozen=True):
     """What a machine brings to a start."""
 
-    latest: Moment | None
-    """The latest moment that the machine knows."""
-    steps: Count | None
-    """The steps of the job, if the machine's command has taken part in an earlier start."""
+    command: Label
+    """The digest of its command."""
+    is_running: bool
+    """Whether that command has taken part in an earlier start."""
     versions: list[Version]
+    published: Version | None
     edits: Changes
-    """What has changed in the folder since a command has last used it."""
-    new_lineage: Label
-
-
-class Agreement(NamedTuple):
-    """The result, which is the same on all machines."""
-
-    base: Base
-    chosen: Moment | None
-    """The moment of the version from which the start continues."""
-    is_newest: bool
-    """Whether no newer version was lost with a machine."""
+    """What has changed in the folder since a command has left `published` there."""
 
 
 class Reconciliation:
@@ -77,52 +58,46 @@ class Reconciliation:
         self._check = check
         self._timeout_s = timeout_s
 
-    def wait_holdings(
-        self, latest: Moment | None, steps: int | None, edits: Changes
-    ) -> list[Holdings]:
+    def wait_holdings(self, command: str, is_running: bool, edits: Changes) -> list[Holdings]:
         """Returns the holdings of all machines."""
-        versions = [each for each in self._inventory.versions if self._is_readable(each)]
-        own = Holdings(latest, steps, versions, edits, os.urandom(8).hex())
-        holdings: list[Holdings] = self.wait_gathered("holdings", own, schema=Holdings)
-        for host, each in zip(self._team.hosts, holdings, strict=True):
-            check_entries({path: entry for path, (entry, _) in each.edits.written.items()}, host)
-        return holdings
+        state = self._inventory.state
+        for commit in state.commits:
+            self._inventory.offer(commit)
+        versions = [each.version for each in state.commits]
+        own = Holdings(command, is_running, versions, state.published, edits)
+        return self.wait_gathered("holdings", own, schema=Holdings)
 
-    def _is_readable(self, version: Version) -> bool:
-        try:
-            self._inventory.store.copy_out(version.digest, None)
-        except OSError:
-            return False
-        return True
+    def wait_agreed(self, holdings: Sequence[Holdings]) -> Commit:
+        """Returns the version with which the start begins, once the store has all its files."""
+        inventory = self._inventory
+        versions = {version for each in holdings for version in each.versions}
+        self._wait_fetched({each.digest: each.size for each in versions})
+        commands = {each.command for each in holdings}
+        candidates = rank_candidates([inventory.read_commit(each) for each in versions], commands)
 
-    def wait_agreed(self, holdings: Sequence[Holdings], say: Callable[[str], None]) -> Agreement:
-        """Returns once the store has all files of the agreed listing."""
-        lineage = choose_lineage(holdings)
-        related = [each for each in holdings if not each.latest or each.latest.lineage == lineage]
-        candidates = sorted({each for one in related for each in one.versions}, reverse=True)
-        self._wait_fetched({each.digest: each.size for each in candidates}, say)
-        listings = [self._inventory.read_listing(each) for each in candidates]
+        objects: dict[str, int] = {}
+        for each in candidates:
+            objects |= each.objects
+        lists = self.wait_gathered("lacking", inventory.find_lacking(objects), schema=set[Digest])
+        lost = set.intersection(*lists)
+        complete = (each for each in candidates if lost.isdisjoint(each.objects))
+        chosen = next(complete, Commit())
+        if candidates and chosen != candidates[0]:
+            inventory.warn(
+                "the newest files of a lost machine had not been copied yet, so older ones count"
+            )
 
-        store = self._inventory.store
-        objects = {key: size for each in listings for key, size in objects_of(each).items()}
-        lacking = [key for key, size in objects.items() if not store.has(key, size)]
-        lists = self.wait_gathered("lacking", lacking, schema=list[Digest])
-        lost = set.intersection(*map(set, lists))
-        chosen: Moment | None = None
-        listing: Listing = {}
-        for version, each in zip(candidates, listings, strict=True):
-            if lost.isdisjoint(objects_of(each)):
-                chosen, listing = version.moment, each
-                break
-
+        manifest = chosen.manifest
+        listing = manifest.listing
         # The old files of a further machine must not replace the checkpoints of a running job.
-        if all(each.steps is None for each in holdings):
-            listing = merge(listing, [each.edits for each in related])
+        if not any(each.is_running for each in holdings):
+            # A user's deletion is no proof for the copies of other machines, which are set aside.
+            edits = [select_edits(each, chosen) for each in holdings]
+            listing = Merger(manifest, len(holdings)).merge(edits)
         check_listing(listing, "a machine")
-        self._wait_fetched(objects_of(listing), say)
-        epoch = 1 + max((each.latest.epoch for each in related if each.latest), default=0)
-        is_newest = not candidates or chosen == candidates[0].moment
-        return Agreement(Base(Moment(lineage, epoch, 0), listing), chosen, is_newest)
+        self._wait_fetched(objects_of(listing))
+        history = sorted(commands.union(manifest.commands))
+        return chosen.create_child(chosen.version.steps, listing, manifest.deleted, history)
 
     def wait_gathered(self, key: str, own: object, *, schema: Any) -> list[Any]:
         """Sends `own` to all machines, and returns what each has sent."""
@@ -136,10 +111,9 @@ class Reconciliation:
             values.append(unpack(payload, host, schema=schema))
         return values
 
-    def _wait_fetched(self, objects: Mapping[str, int], say: Callable[[str], None]) -> None:
+    def _wait_fetched(self, objects: Mapping[str, int]) -> None:
         team = self._team
-        store = self._inventory.store
-        missing = {key: size for key, size in objects.items() if not store.has(key, size)}
+        missing = self._inventory.store.find_missing(objects)
         if not missing:
             return
         goal = Goal(
@@ -154,7 +128,8 @@ class Reconciliation:
                 if stall.has_expired(goal.received_bytes):
                     raise PeerError("no machine sends the files of the newest checkpoint")
                 if time.perf_counter() > announce_s:
-                    say(f"fetching {format_bytes(sum(missing.values()))} from the other machines")
+                    size = format_bytes(sum(missing.values()))
+                    self._inventory.warn(f"fetching {size} from the other machines")
         finally:
             self._transfer.pursue(None)
         if goal.error:
@@ -166,11 +141,32 @@ class Reconciliation:
             raise PeerError(f"{lost} was lost while the machines were copying the checkpoint")
 
 
-def choose_lineage(holdings: Sequence[Holdings]) -> str:
-    """Returns the lineage of the running job, or else that of the first machine that has one."""
-    known = [(each.steps, each.latest.lineage) for each in holdings if each.latest]
-    if not known:
-        return holdings[0].new_lineage
-    # A first machine that has lost its disk may have begun afresh before the others have found it.
-    _, lineage = max(known, key=lambda pair: -1 if pair[0] is None else pair[0])
-    return lineage
+def rank_candidates(candidates: Sequence[Commit], commands: set[str]) -> list[Commit]:
+    """Returns the longest training first, but what other jobs have left behind last.
+
+    Two histories belong to one job if a command has taken part in both. They need no common
+    ancestor, because a first machine may have begun afresh before the others have found it.
+    """
+    own = set(commands)
+    for each in candidates:
+        if commands.intersection(each.manifest.commands):
+            own.update(each.manifest.commands)
+
+    def order(commit: Commit) -> tuple[bool, Version]:
+        recorded = commit.manifest.commands  # which a migrated store lacks
+        return not recorded or not own.isdisjoint(recorded), commit.version
+
+    return sorted(candidates, key=order, reverse=True)
+
+
+def select_edits(holdings: Holdings, chosen: Commit) -> Changes:
+    """Returns those changes of a machine's user that apply to the `chosen` version."""
+    if holdings.published == chosen.version:
+        return holdings.edits
+    # The user has seen other files, so a deletion only clears a stale copy. Files may be added,
+    # but not from a folder that would put an older file in the place of a newer one.
+    for path, (entry, _) in holdings.edits.written.items():
+        other = chosen.manifest.listing.get(path, entry)
+        if other.content != entry.content and other.modified_ns > entry.modified_ns:
+            return Changes()
+    return Changes(holdings.edits.written)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -11,11 +12,12 @@ from msgspec.structs import replace
 
 from lasgd.errors import LasgdError
 from lasgd.launcher.processes.progress_file import MachineProgress
+from lasgd.launcher.sync.commits import Version
 from lasgd.launcher.sync.fetching import Goal, Transfer
-from lasgd.launcher.sync.inventory import Inventory, Moment, Version
-from lasgd.launcher.sync.listings import Listing, check_entries, objects_of, pack, unpack
+from lasgd.launcher.sync.inventory import Inventory
+from lasgd.launcher.sync.listings import Listing, objects_of, pack, unpack
 from lasgd.launcher.sync.snapshots import FolderWatcher
-from lasgd.launcher.sync.version_choice import Plan, Report, VersionChooser
+from lasgd.launcher.sync.version_choice import END_POSITION, Plan, Report, VersionChooser
 from lasgd.network.messaging.message_stream import Priority
 from lasgd.network.messaging.messenger import Messenger
 
@@ -23,8 +25,6 @@ TICK_S = 0.025
 MAX_UNCOPIED_S = 300.0
 RECONNECT_S = 8.0
 MIN_RESERVE_BYTES = 2**20
-END_POSITION = 2**48
-"""This plus the position at which the ranks have stopped is the position of the last snapshot."""
 
 
 class Team(NamedTuple):
@@ -65,19 +65,12 @@ class Team(NamedTuple):
         return ""
 
 
-class Base(NamedTuple):
-    """What all machines have when a start begins."""
-
-    moment: Moment
-    listing: Listing
-
-
 class _Stopped(Exception):
     """Ends a long copy."""
 
 
 class Replication:
-    """Runs from its creation until `stop`, and owns the inventory for that time.
+    """Runs from `start` until `stop`, and owns the inventory for that time.
 
     A problem is a warning, because it must not cost the training.
     """
@@ -87,31 +80,25 @@ class Replication:
         inventory: Inventory,
         transfer: Transfer,
         team: Team,
-        base: Base,
         read_progress: Callable[[], MachineProgress],
+        on_copied: Callable[[Version, int], None],
     ):
-        self.plan = Plan()
-        self.held: tuple[Version, Listing] | None = None
+        """`on_copied` gets the newest version that any machine has, and how many have it."""
+        (base,) = inventory.state.commits
+        self.plan = Plan(base.version)
+        self.held = base
         """The latest version of which this machine has all files."""
-        if inventory.versions:
-            self.held = inventory.versions[0], base.listing
-        self.watcher = FolderWatcher(inventory, base.moment, read_progress)
+        self.watcher = FolderWatcher(inventory, read_progress)
         self._inventory = inventory
         self._transfer = transfer
         self._team = team
-        self._report = Report()
-        self._sent = Report()
+        self._on_copied = on_copied
+        self._report = self._sent = Report(held=base.version)
         self._chooser: VersionChooser | None = None
         if team.own_index == 0:
-            self._chooser = VersionChooser(
-                len(team.names),
-                base.listing,
-                lambda at, listing: inventory.add_version(
-                    base.moment._replace(position=at), listing
-                ),
-            )
-        self._plans = [Plan()] * len(team.names)  # as the first machine has sent them
-        self._listings: dict[Version, Listing] = dict([self.held]) if self.held else {}
+            self._chooser = VersionChooser(len(team.names), base, inventory.offer)
+        self._plans = [self.plan] * len(team.names)  # as the first machine has sent them
+        self._commits = {base.version: base}
         self._goal: Goal | None = None
         self._pursued: object = None  # what `_goal` was made for
         self._refused: Version | None = None  # the target that this machine could not store
@@ -120,17 +107,16 @@ class Replication:
         self._ending: tuple[int | None, bool] | None = None
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, name="lasgd-replication", daemon=True)
+
+    def start(self) -> None:
+        """Calls `tick` in the background."""
         self._thread.start()
 
-    @property
-    def result(self) -> tuple[Version, Listing] | None:
-        """The version with the files that all ranks have left at their exit, if it is here."""
-        if self.held and self.held[0].moment.position >= END_POSITION:
-            return self.held
-        return None
-
     def end(self, position: int | None, is_leaving: bool) -> None:
-        """Says that the ranks have exited. With a `position`, their files are complete."""
+        """Says that the ranks have exited. With a `position`, their files are complete.
+
+        It is 0 if the program has finished.
+        """
         self._ending = position, is_leaving
 
     def stop(self) -> None:
@@ -141,15 +127,17 @@ class Replication:
         self._team.messenger.close_channel(self._team.channel)
 
     def _run(self) -> None:
-        jobs = self._watch, self._send_report, self._lead, self._fetch, self._collect
-        while not self._stopped.wait(TICK_S):
-            for job in jobs:
-                try:
-                    job()
-                except _Stopped:
-                    return
-                except (OSError, LasgdError) as error:
-                    self._warn(error)
+        with contextlib.suppress(_Stopped):
+            while not self._stopped.wait(TICK_S):
+                self.tick()
+
+    def tick(self) -> None:
+        """Does whatever is due, without waiting for another machine."""
+        for job in (self._watch, self._send_report, self._lead, self._fetch, self._collect):
+            try:
+                job()
+            except (OSError, LasgdError) as error:
+                self._warn(error)
 
     def _warn(self, error: Exception) -> None:
         cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
@@ -170,7 +158,7 @@ class Replication:
             position, is_leaving = self._ending
             self._report = replace(self._report, has_ended=True, is_leaving=is_leaving)
             if position is not None:
-                self.watcher.take_last(END_POSITION + position, self._check_stopped)
+                self.watcher.take_last(END_POSITION + position, position == 0, self._check_stopped)
         elif time.perf_counter() > self._scan_s:
             self._scan_s = time.perf_counter() + 1.0  # if it fails
             self.watcher.poll(self._check_stopped)
@@ -182,7 +170,9 @@ class Replication:
                 )
 
     def _send_report(self) -> None:
-        report = self._report = replace(self._report, span=self.watcher.span)
+        report = self._report = replace(
+            self._report, span=self.watcher.span, held=self.held.version
+        )
         if report == self._sent:
             return
         is_new = report.span.first != self._sent.span.first
@@ -197,11 +187,7 @@ class Replication:
         team = self._team
         for index, host in enumerate(team.hosts):
             while payload := team.receive(index, "report"):
-                report: Report = unpack(payload, host, schema=Report)
-                if report.snapshot:
-                    written = report.snapshot.written
-                    check_entries({path: entry for path, (entry, _) in written.items()}, host)
-                self._chooser.add(index, report)
+                self._chooser.add(index, unpack(payload, host, schema=Report))
         try:
             self._chooser.find_newest()
         finally:  # a full disk must not keep the machines from ending
@@ -209,39 +195,42 @@ class Replication:
                 if plan != self._plans[index]:
                     self._plans[index] = plan
                     team.send(index, "plan", plan)
-        if self._chooser.newest:
-            self._listings.setdefault(self._chooser.newest, self._chooser.newest_listing)
+        self._commits[self._chooser.newest.version] = self._chooser.newest
 
     def _fetch(self) -> None:
         while payload := self._team.receive(0, "plan"):
             self.plan = unpack(payload, self._team.hosts[0], schema=Plan)
+            if self.plan.copies:
+                self._on_copied(self.plan.target, self.plan.copies)
         target = self.plan.target
-        if target is None or target == self._refused or self._report.is_leaving:
+        if target == self._refused:
             self._transfer.pursue(None)
             return
         names = self._team.names
         try:
             if self._is_reached(target, [names[each % len(names)] for each in self.plan.sources]):
-                self._report = replace(self._report, held=target.digest, is_full=False)
+                self._report = replace(self._report, is_full=False)
                 # The files of the other machines are often small, and complete a newer version.
-                if self._chooser and self._chooser.newest:
-                    self._is_reached(self._chooser.newest, names[1:])
+                if self._chooser:
+                    self._is_reached(self._chooser.newest.version, names[1:])
         except (OSError, LasgdError):
             self._refused = target
             self._report = replace(self._report, is_full=True)
             raise
 
     def _is_reached(self, version: Version, sources: Sequence[str]) -> bool:
-        """Fetches the listing of a version and then its files, and returns whether all are here."""
-        if self.held and self.held[0].moment >= version.moment:
+        """Fetches the manifest of a version and then its files. Returns whether all are here."""
+        if self.held.version >= version:
             return True
-        listing = self._listings.get(version)
-        purpose = version, listing is None, sources, self.plan.is_sealed
+        commit = self._commits.get(version)
+        purpose = version, commit is None, sources, self.plan.is_sealed
         if self._goal is None or purpose != self._pursued:
-            missing = {version.digest: version.size} if listing is None else objects_of(listing)
+            listing = commit.manifest.listing if commit else {}
+            missing = objects_of(listing) if commit else {version.digest: version.size}
             # Both the program's next save and its snapshot must still fit.
             reserve_bytes = MIN_RESERVE_BYTES + 2 * self.watcher.checkpoint_bytes
-            self._goal = Goal(missing, sources, not self.plan.is_sealed, reserve_bytes)
+            prefixes = _find_grown(self.held.manifest.listing, listing)
+            self._goal = Goal(missing, sources, not self.plan.is_sealed, reserve_bytes, prefixes)
             self._pursued = purpose
             self._transfer.pursue(self._goal)
         if not self._goal.ended.is_set():
@@ -249,36 +238,39 @@ class Replication:
         goal, self._goal = self._goal, None
         if goal.error:
             raise goal.error
-        if listing is None:
-            self._listings[version] = self._inventory.read_listing(version)
+        if commit is None:
+            self._commits[version] = self._inventory.read_commit(version)
             return False
-        self.held = version, listing
+        self.held = commit
         return True
 
     def _collect(self) -> None:
         """Stores the inventory, and deletes the objects that no machine can need any more."""
+        if self.watcher.is_unused:  # many programs begin afresh only in an empty folder
+            return
         plan = self.plan
         snapshots = self.watcher.snapshots
         for key in [key for key in snapshots if key <= plan.judged and key not in plan.needed]:
             del snapshots[key]
-        needed = {self.held and self.held[0], plan.target, self._chooser and self._chooser.newest}
+        needed = {self.held.version, plan.target, self._chooser and self._chooser.newest.version}
         if not plan.is_sealed:  # then the last version may never be completed
-            self._listings = {key: each for key, each in self._listings.items() if key in needed}
-        state = list(self._listings), list(snapshots), self._refused
+            self._commits = {key: each for key, each in self._commits.items() if key in needed}
+        state = list(self._commits), list(snapshots), self._refused
         if state == self._collected:
             return
         self._collected = state
 
-        digests = {each.digest for each in (*self._listings, plan.target) if each}
-        for version, listing in self._listings.items():
-            if version != self._refused:
-                digests.update(objects_of(listing))
+        digests = {plan.target.digest, *plan.moved}
         for snapshot in snapshots.values():
             digests.update(entry.content for entry, _ in snapshot.written.values())
-        # The files that are unchanged belong to the next version too.
-        digests.update(known.entry.content for known in self._inventory.known.values())
-        self._inventory.versions = list(self._listings)
-        try:
-            self._inventory.save()
-        finally:
-            self._inventory.store.remove_except(digests)
+        commits = [each for key, each in self._commits.items() if key != self._refused]
+        self._inventory.keep(commits, digests)
+
+
+def _find_grown(old: Listing, new: Listing) -> dict[str, str]:
+    """Returns the earlier content of each file that has become longer, by its new content."""
+    return {
+        new[path].content: old[path].content
+        for path in old.keys() & new.keys()
+        if 0 < old[path].size < new[path].size
+    }

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,15 +15,17 @@ import psutil
 from lasgd.errors import ConfigurationError, LasgdError
 from lasgd.launcher.network.invitation import Invitation
 from lasgd.launcher.processes.progress_file import MachineProgress
+from lasgd.launcher.sync.commits import Changes, Version
 from lasgd.launcher.sync.fetching import Transfer
-from lasgd.launcher.sync.inventory import FileChangedError, Inventory, Moment, Version
-from lasgd.launcher.sync.listings import Changes, Listing, Stat, objects_of
-from lasgd.launcher.sync.publishing import publish, set_versions_aside
-from lasgd.launcher.sync.reconciliation import Agreement, Reconciliation
-from lasgd.launcher.sync.replication import END_POSITION, Base, Replication, Team
+from lasgd.launcher.sync.inventory import FileChangedError, Inventory
+from lasgd.launcher.sync.listings import Stat, pack
+from lasgd.launcher.sync.publishing import adopt, publish
+from lasgd.launcher.sync.reconciliation import Reconciliation
+from lasgd.launcher.sync.replication import Replication, Team
 from lasgd.network.messaging.messenger import Contact, Messenger
 from lasgd.system.output import report
 from lasgd.system.timeouts import POLL_INTERVAL_S
+from lasgd.system.user_input import read_variable
 
 ANNOUNCE_AFTER_S = 2.0
 
@@ -62,6 +65,7 @@ class SharedFolder:
 
         Other machines connect to the IP `address`. Printed lines begin with `prefix`.
         """
+        self.root = root
         self._prefix = prefix
         self._said: set[str] = set()
         self._existed = root.exists()
@@ -78,11 +82,12 @@ class SharedFolder:
                 "room for a second copy of the folder"
             ) from error
         self._transfer = Transfer(self._messenger, self._inventory.store)
-        self._latest = max((each.moment for each in self._inventory.versions), default=None)
-        self._start: tuple[Team, Base] | None = None
+        self._team: Team | None = None  # of the latest start whose version has been agreed
         self._replication: Replication | None = None
-        self._steps = 0
-        self._newest: tuple[Version | None, int, float] = None, 0, 0.0
+        self._logs: set[str] = set()
+        self._has_finished = False
+        self._newest = 0, 0.0, 0  # like a Checkpoint, with the time at which it was new
+        self._note_copies(self._inventory.state.published or Version(), 1)
 
     @property
     def contact(self) -> Contact:
@@ -97,26 +102,34 @@ class SharedFolder:
     @property
     def newest_checkpoint(self) -> Checkpoint | None:
         """The newest complete checkpoint, if the job has one. Any thread may read it."""
-        replication = self._replication
-        if replication and (held := replication.held) and held[0] != self._newest[0]:
-            steps = self._steps + held[0].moment.position % END_POSITION
-            self._newest = held[0], steps, time.perf_counter()
-        version, steps, learned_s = self._newest
-        return version and Checkpoint(steps, time.perf_counter() - learned_s, 1)
+        steps, learned_s, machines = self._newest
+        return Checkpoint(steps, time.perf_counter() - learned_s, machines) if steps else None
+
+    def _note_copies(self, version: Version, machines: int) -> None:
+        steps, learned_s, _ = self._newest
+        if version.steps != steps:
+            learned_s = time.perf_counter()
+        self._newest = version.steps, learned_s, machines
 
     def _read_edits(self) -> Changes:
         """Returns what a user has changed since the previous command, which may be everything."""
         inventory = self._inventory
         found = inventory.scan()
-        if inventory.left is None:  # the changes may as well be a save that was cut off
+        left = inventory.state.left
+        if left is None:  # the changes may as well be a save that was cut off
             return Changes()
-        left = inventory.left
+        if not found:  # to clear a whole copy is no request to clear those of the other machines
+            inventory.state.published = None
+            commits = inventory.state.commits
+            inventory.state.commits = [
+                each for each in commits if not left.keys() >= each.manifest.listing.keys()
+            ]
         edited = {path: each for path, each in found.items() if not _is_alike(each, left.get(path))}
         try:
-            listing = inventory.copy_in(edited, written=lambda _: None)
+            listing = inventory.copy_in(edited)
         except FileChangedError as error:
             raise ConfigurationError(
-                f"--sync: {inventory.root / str(error)} is changing. End the program that writes it"
+                f"--sync: {self.root / str(error)} is changing. End the program that writes it"
             ) from None
         written = {path: (entry, 0) for path, entry in listing.items()}
         return Changes(written, dict.fromkeys(left.keys() - found.keys(), 0))
@@ -125,11 +138,12 @@ class SharedFolder:
         self,
         channel: str,
         machines: Mapping[str, Contact],
-        steps: int,
+        command: Sequence[str],
+        is_restart: bool,
         check: Callable[[], None],
         timeout_s: float,
     ) -> None:
-        """Gives all `machines` the newest complete version. The job has taken `steps` so far.
+        """Gives all `machines` the complete version with the longest training.
 
         `check` is called during every wait. Raises PeerError, ConfigurationError and OSError.
         """
@@ -141,31 +155,24 @@ class SharedFolder:
         self._check_private(machines)
         inventory = self._inventory
         reconciliation = Reconciliation(inventory, self._transfer, team, check, timeout_s)
-        own_steps = steps if self._start else None
-        holdings = reconciliation.wait_holdings(self._latest, own_steps, self._edits)
+        # A command that takes over the first machine's role has a new SharedFolder.
+        is_running = bool(self._team or (is_restart and inventory.state.published))
+        digest = hashlib.sha256(pack(command)).hexdigest()
+        holdings = reconciliation.wait_holdings(digest, is_running, self._edits)
         for marker in inventory.store.folder.glob("machine-*"):
             marker.unlink()
-        agreement = reconciliation.wait_agreed(holdings, self._say_once)
+        base = reconciliation.wait_agreed(holdings)
 
-        moment, listing = agreement.base
-        self._latest = moment
-        self._steps = steps
-        if aside := set_versions_aside(inventory, listing):
-            self._say(f"files that are not part of the newest checkpoint were moved to {aside}")
-        inventory.versions = [inventory.add_version(moment, listing)] if listing else []
-        inventory.left = None
-        inventory.save()
-        self._publish(listing, agreement.chosen or moment)
-        inventory.store.remove_except(
-            {*objects_of(listing), *(v.digest for v in inventory.versions)}
-        )
-        inventory.save()
-        if not listing:  # many programs begin afresh only in a folder that is empty or absent
-            self._dissolve()
-        self._describe(agreement, is_first_start=self._start is None)
-        self._start = team, agreement.base
+        if base.version.steps and not self._team:
+            self._say_once(f"{self.root} now has the newest complete checkpoint of this job")
+        self._team = team
         self._edits = Changes()
+        self._logs = set()
+        adopt(inventory, base)
+        if not base.manifest.listing:  # many programs begin afresh only in an empty folder
+            inventory.dissolve()
         reconciliation.wait_gathered("published", True, schema=bool)
+        self._note_copies(base.version, len(machines))
 
     def _check_private(self, machines: Mapping[str, Contact]) -> None:
         for host, contact in machines.items():
@@ -174,45 +181,30 @@ class SharedFolder:
                 and self._marker.with_name(f"machine-{contact.name}").exists()
             ):
                 raise ConfigurationError(
-                    f"{self._inventory.root} is shared with {host} already. Remove --sync, or give "
+                    f"{self.root} is shared with {host} already. Remove --sync, or give "
                     "each machine a folder of its own"
                 )
 
-    def _publish(self, listing: Listing, moment: Moment) -> None:
-        if aside := publish(self._inventory, listing, moment):
-            self._say(f"files that are not part of the newest checkpoint were moved to {aside}")
-
-    def _describe(self, agreement: Agreement, is_first_start: bool) -> None:
-        root = self._inventory.root
-        if not agreement.is_newest:
-            self._say(
-                "the newest files of a lost machine had not been copied yet, so older ones count"
-            )
-        elif agreement.chosen and is_first_start:
-            self._say(f"{root} now has the newest complete checkpoint of this job")
-
     def watch(self, read_progress: Callable[[], MachineProgress]) -> None:
         """Copies checkpoints in the background from now on. Call it before the ranks start."""
-        assert self._start is not None
-        team, base = self._start
-        self._replication = Replication(self._inventory, self._transfer, team, base, read_progress)
+        assert self._team is not None
+        self._replication = Replication(
+            self._inventory, self._transfer, self._team, read_progress, self._note_copies
+        )
+        self._replication.start()
 
-    def wait_sealed(
-        self, position: int | None, timeout_s: float, *, copies: bool, is_leaving: bool = False
-    ) -> None:
-        """Makes the last version of a start, unless a machine is lost meanwhile.
+    def wait_sealed(self, position: int | None, timeout_s: float, is_leaving: bool) -> None:
+        """Gives all machines that stay the last version of a start, unless one is lost meanwhile.
 
-        With a `position`, the local ranks have exited there with complete files. With `copies`, it
-        waits until all machines that stay have that version.
+        With a `position`, the local ranks have exited there with complete files. It is 0 if the
+        program has finished.
         """
-        replication = self._replication
-        if replication is None or self._start is None:
-            return
-        team, _ = self._start
-        replication.end(position, is_leaving)
+        assert self._replication and self._team
+        self._has_finished = position == 0
+        self._replication.end(position, is_leaving)
         announce_s = time.perf_counter() + ANNOUNCE_AFTER_S
-        while not (replication.plan.is_done if copies else replication.plan.is_sealed):
-            if team.find_lost(timeout_s):
+        while not self._replication.plan.is_done:
+            if self._team.find_lost(timeout_s):
                 return
             if time.perf_counter() > announce_s:
                 self._say_once("copying the last checkpoint between the machines")
@@ -220,50 +212,64 @@ class SharedFolder:
 
     def publish_result(self) -> None:
         """Publishes the last version of a job that has succeeded, and removes the store."""
-        replication = self._replication
+        assert self._replication
+        plan, held = self._replication.plan, self._replication.held
         self._stop_replication()
         try:
-            if replication and (result := replication.result):
-                self._publish(result[1], result[0].moment)
-                self._inventory.versions = []
-                self._inventory.save()
-                self._dissolve()
+            if plan.is_result and held.version == plan.target:
+                publish(self._inventory, held)
+                self._inventory.state.commits = []
                 return
         except (OSError, LasgdError) as error:
-            self._say(f"--sync: {error}")
-        self._say(f"{self._inventory.root} may lack the last files of the other machines")
+            self._say_once(f"--sync: {error}")
+        self._say_once(f"{self.root} may lack the last files of the other machines")
 
     def close(self) -> None:
-        """Stores what the next command needs to tell a user's changes from the program's."""
+        """Leaves the newest complete version in the folder, as ordinary files."""
         self._stop_replication()
         self._transfer.close()
         self._messenger.close()
-        with contextlib.suppress(OSError, LasgdError):
+        inventory = self._inventory
+        try:
             self._marker.unlink(missing_ok=True)
-            if not self._inventory.versions:
-                self._dissolve()
-            elif self._start:
-                self._inventory.left = self._inventory.scan()
-                self._inventory.save()
+            if inventory.state.left is None and inventory.state.commits:
+                self._leave_newest()
+            if not any(each.manifest.listing for each in inventory.state.commits):
+                inventory.dissolve()
+        except (OSError, LasgdError) as error:
+            self._say_once(
+                f"--sync cannot keep the newest checkpoint in {self.root}: {error}. It is in "
+                f"{inventory.store.folder}, where the next command finds it"
+            )
+        inventory.lock.close()
+        if not self._existed:
+            with contextlib.suppress(OSError):  # it is not empty
+                self.root.rmdir()
+
+    def _leave_newest(self) -> None:
+        inventory = self._inventory
+        commits = sorted(inventory.state.commits, key=lambda each: each.version, reverse=True)
+        complete = (each for each in commits if not inventory.find_lacking(each.objects))
+        newest = next(complete, None)
+        # What a program has left after its success is complete, even if no version has it.
+        if newest and not self._has_finished:
+            # Logs and lasgd's own records tell the user why the command has ended.
+            records = Path(read_variable("LASGD_RUN") or inventory.store.folder).resolve()
+            spared = {path for path in inventory.scan() if records in (self.root / path).parents}
+            publish(inventory, newest, spared | self._logs)
+        inventory.state.left = inventory.scan()
+        inventory.keep(commits)
 
     def _stop_replication(self) -> None:
         if self._replication:
             self._replication.stop()
+            self._logs = self._replication.watcher.logs
             self._replication = None
-
-    def _dissolve(self) -> None:
-        self._inventory.store.dissolve()
-        if not self._existed:
-            with contextlib.suppress(OSError):  # it is not empty
-                self._inventory.root.rmdir()
-
-    def _say(self, message: str) -> None:
-        report(self._prefix + message)
 
     def _say_once(self, message: str) -> None:
         if message not in self._said:
             self._said.add(message)
-            self._say(message)
+            report(self._prefix + message)
 
 
 def _is_alike(found: Stat, left: Stat | None) -> bool:

@@ -38,6 +38,8 @@ class Launch(msgspec.Struct, frozen=True):
     Otherwise that is the timeout of the program's process group."""
     earlier: EarlierStarts | None = None
     """Given if the launcher has opened the folder LASGD_RUN, and will write the result."""
+    sync: str = ""
+    """The folder of --sync, if the start has several machines."""
 
     @staticmethod
     def from_environment() -> Launch | None:
