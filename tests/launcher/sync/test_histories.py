@@ -16,9 +16,11 @@ DETECTIONS = {
     "a name is a proof": (17, "lost"),
 }
 """A seed that detects each defect, as the benchmark reports it, and the invariant that fails."""
+SEEDS = {*range(25), *(seed for seed, _ in DETECTIONS.values()), 586}
+"""The last one adds a file to a folder that has been cleared."""
 
 
-@pytest.mark.parametrize("seed", sorted({*range(25), *(seed for seed, _ in DETECTIONS.values())}))
+@pytest.mark.parametrize("seed", sorted(SEEDS))
 def test_no_history_loses_a_file_or_goes_back_or_mixes_two_checkpoints(seed):
     outcome = run_history(seed)
     assert not outcome.violation, "\n".join(outcome.events)

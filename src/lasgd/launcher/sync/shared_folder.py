@@ -118,7 +118,8 @@ class SharedFolder:
         left = inventory.state.left
         if left is None:  # the changes may as well be a save that was cut off
             return Changes()
-        if not found:  # to clear a whole copy is no request to clear those of the other machines
+        # To clear a whole copy is no request to clear those of the other machines.
+        if left.keys().isdisjoint(found):
             inventory.state.published = None
             commits = inventory.state.commits
             inventory.state.commits = [
