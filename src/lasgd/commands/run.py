@@ -19,7 +19,7 @@ from lasgd.commands.run_options import (
     read_settings,
     read_shutdown_timeout_s,
 )
-from lasgd.errors import ConfigurationError, LasgdError, format_ranks
+from lasgd.errors import ConfigurationError, LasgdError, PeerError, format_ranks
 from lasgd.launcher.ddp import placeholders, ssh_hosts
 from lasgd.launcher.ddp.attempts import AttemptRegistry
 from lasgd.launcher.ddp.job import (
@@ -29,6 +29,7 @@ from lasgd.launcher.ddp.job import (
     exit_on_signal,
     wait_serving,
 )
+from lasgd.launcher.ddp.offers import RunSettings
 from lasgd.launcher.elastic import attach_check
 from lasgd.launcher.elastic.hosting import ANNOUNCE_AFTER_S, Lighthouse
 from lasgd.launcher.elastic.local_ranks import ElasticAgent
@@ -124,7 +125,7 @@ def _run_ddp(
         invitation = _serve(options, join_command, registry, stack)
 
     runner = None
-    has_succeeded = False
+    has_succeeded = has_given_up = False
     try:
         if registry and hosts:
             outcome = ssh_hosts.wait_ended(hosts, job, invitation, registry)
@@ -135,11 +136,16 @@ def _run_ddp(
             stack.callback(registry.wait_informed)
             wait_serving(registry, outcome, options.wait)
         has_succeeded = outcome.exit_code == 0
+    except PeerError:
+        has_given_up = True
+        raise
     finally:
         # Errors and signals end a job too. The last line is left for the cause.
         settings = runner.settings if runner else None
-        if registry and registry.has_started:
+        if registry and (registry.has_started or has_given_up):
             settings = registry.settings
+        elif has_given_up and settings is None:
+            settings = RunSettings(1, 0, None)  # the folder may have an earlier command's progress
         if settings and not has_succeeded:
             report_continuation(options, command.words, settings, has_joined=registry is None)
     if outcome.message:

@@ -65,7 +65,7 @@ def _promote(options: RunOptions, settings: RunSettings) -> RunOptions:
         hosting=FirstMachineOptions(machines=machines),
         max_restarts=settings.max_restarts,
         timeout=settings.timeout_s,
-        shutdown_timeout=settings.shutdown_timeout_s,
+        shutdown_timeout=options.shutdown_timeout or settings.shutdown_timeout_s,
         allow_differences=settings.allows_differences,
         any_world_size=settings.allows_any_world_size,
     )
