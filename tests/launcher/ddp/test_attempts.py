@@ -3,7 +3,8 @@
 import pytest
 
 from lasgd.launcher.control.machine_registry import MAX_MACHINES
-from lasgd.launcher.ddp.attempts import LAST_CALL_S, ROOT_CAUSE_S
+from lasgd.launcher.ddp.attempt_state import ROOT_CAUSE_S
+from lasgd.launcher.ddp.attempts import LAST_CALL_S
 from lasgd.launcher.ddp.command_digests import digest_parts, find_differences
 from lasgd.launcher.ddp.offers import (
     AttemptStatus,

@@ -6,6 +6,7 @@
     placeholders      divides {TOTAL/ranks} in the command by the ranks of each start
     machine_selection selects the machines of a start, so that the total batch size stays equal
     failures          decides between a restart, dropping a machine, and the end of the job
+    attempt_state     what the reports of the machines say about one attempt
     attempts          the registry, which starts each attempt and decides its outcome
     step_boundaries   counts the steps inside each rank's process, and stops it at one
     folder_access     notices, inside each rank, where a program relies on a shared folder

@@ -12,14 +12,13 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from lasgd.launcher.control.heartbeat import SILENT_TIMEOUT_S
 from lasgd.launcher.control.machine_registry import Machine, MachineRegistry
-from lasgd.launcher.ddp.command_digests import find_differences
+from lasgd.launcher.ddp.attempt_state import Attempt
 from lasgd.launcher.ddp.failures import judge_end
 from lasgd.launcher.ddp.history import History
-from lasgd.launcher.ddp.machine_selection import describe_mismatch, select_machines
+from lasgd.launcher.ddp.machine_selection import compare_offers, describe_mismatch, select_machines
 from lasgd.launcher.ddp.offers import (
     DEFAULT_TIMEOUT_S,
     MAX_SUCCESSORS,
@@ -30,8 +29,6 @@ from lasgd.launcher.ddp.offers import (
     Offer,
     Outcome,
     RunSettings,
-    disappearance,
-    silence,
 )
 from lasgd.launcher.processes.command_main import SHELL_SIGNAL_OFFSET
 from lasgd.network.messaging.protocol import MAX_TEXT_LENGTH, PROTOCOL_VERSION
@@ -39,8 +36,6 @@ from lasgd.system.timeouts import POLL_INTERVAL_S
 
 REPLY_AFTER_S = 1.0
 """Several heartbeats fit into the shortest timeout."""
-ROOT_CAUSE_S = 5.0
-"""A rank's PeerError decides an attempt only if no other failure is reported within this time."""
 LINGER_S = 3.0
 """After a failure, the server stays this long for the machines that have not learned of it."""
 OUTAGE_S = 60.0
@@ -49,34 +44,6 @@ LAST_CALL_S = 10.0
 """A first start with room for further machines waits this long after the latest arrival."""
 REJOIN_S = 2.0
 """The time that an agent may take from closing one connection to offering through the next."""
-STARTUP_S = 60.0
-"""For this long, a start without a step has no work to lose. After that, its program may be one
-whose steps cannot be seen."""
-
-
-@dataclass
-class _Attempt:
-    timeout_s: float  # of the program's process group
-    history: History = field(default_factory=History)
-    machines: dict[str, Machine[AttemptReport]] = field(default_factory=dict)  # by unique name
-    offers: dict[str, Offer] = field(default_factory=dict)  # likewise
-    obstacle: str = ""  # why the machines that are there cannot start
-    started_s: float = math.inf
-    saved: int = 0  # the position of the latest complete checkpoint
-    admits_after: int | None = None  # `saved` when a further machine has arrived
-    outcome: Outcome | None = None
-    decided_s: float = math.inf
-    peer_error: tuple[float, Outcome] | None = None  # the first one, and when it has arrived
-
-    @property
-    def offers_by_connection(self) -> dict[str, Offer]:
-        return {self.machines[name].report.connection: each for name, each in self.offers.items()}
-
-    @property
-    def stop_at(self) -> int | None:
-        """The position after which all ranks stop, once all machines hold theirs."""
-        held = [machine.report.held_at for machine in self.machines.values()]
-        return None if None in held else max(each or 0 for each in held)
 
 
 class AttemptRegistry(MachineRegistry[AttemptReport]):
@@ -100,9 +67,9 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         self._first: Offer | None = None  # that of this machine, with which all are compared
         self._has_dropped_first = False
         self._run_id = os.urandom(8).hex()
-        self._current = _Attempt(settings.timeout_s or DEFAULT_TIMEOUT_S)
-        self._decided: _Attempt | None = None  # the latest attempt that has an outcome
-        self._places: dict[str, tuple[_Attempt, Assignment]] = {}  # by connection
+        self._current = Attempt(settings.timeout_s or DEFAULT_TIMEOUT_S)
+        self._decided: Attempt | None = None  # the latest attempt that has an outcome
+        self._places: dict[str, tuple[Attempt, Assignment]] = {}  # by connection
         self._refusals: dict[str, Outcome] = {}  # likewise
         self._waiting: set[str] = set()  # the connections that may be admitted later
         self._arrived_s = now_s()  # when the latest machine has arrived
@@ -196,14 +163,14 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
     def _accepts(self, inquiry: Offer) -> bool:
         if self._first is None or self.outcome or self.moves_to:
             return False
-        return not self._compare(self._first, inquiry)
+        return not compare_offers(self._first, inquiry, self.settings)
 
     def _expects_survivors(self) -> bool:
         """Returns whether machines that continue this job elsewhere will come at a checkpoint."""
         inquiries = (each.report.inquiry for each in self._machines.values() if each.is_connected)
         return any(map(self._accepts, filter(None, inquiries)))
 
-    def _list_successors(self, attempt: _Attempt) -> tuple[str, ...]:
+    def _list_successors(self, attempt: Attempt) -> tuple[str, ...]:
         offers = list(attempt.offers.values())
         if offers:  # an incomplete list would replace that of the previous start
             offers += filter(None, (self._machines[key].report.offer for key in self._waiting))
@@ -222,7 +189,9 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         if attempt.outcome is None and not attempt.machines:
             self._start_if_complete(attempt, now_s)
         if attempt.outcome is None and attempt.machines:
-            self._judge_machines(attempt, now_s)
+            attempt.update_saved()
+            if outcome := attempt.find_end(self.settings, now_s):
+                self._decide(attempt, outcome)
         if attempt.outcome is None and attempt.machines:
             self._admit_if_due(attempt, now_s)
 
@@ -256,12 +225,12 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         for connection, offer in offers.items():
             # A mistake on one machine must not end a job that has begun.
             has_begun = self._current.machines or self._decided or offer.history.starts
-            if first and has_begun and (problem := self._compare(first, offer)):
+            if first and has_begun and (problem := compare_offers(first, offer, self.settings)):
                 message = f"the first machine and this one differ in {problem}"
                 self._refusals[connection] = Outcome(REFUSED, message)
         return {key: offers[key] for key in sorted(offers, key=order) if key not in self._refusals}
 
-    def _start_if_complete(self, attempt: _Attempt, now_s: float) -> None:
+    def _start_if_complete(self, attempt: Attempt, now_s: float) -> None:
         offers = self._find_offers()
         attempt.obstacle = ""
         has_first = any(self._position(offer) == 0 for offer in offers.values())
@@ -315,7 +284,7 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         return now_s - self._arrived_s < LAST_CALL_S
 
     def _start(
-        self, attempt: _Attempt, offers: dict[str, Offer], oldest: Offer, now_s: float
+        self, attempt: Attempt, offers: dict[str, Offer], oldest: Offer, now_s: float
     ) -> None:
         """Gives the machines their ranks, in the order of `offers`, whose keys are connections.
 
@@ -337,7 +306,7 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         common = self.settings, self._run_id, oldest.history, oldest.idle_s, ranks, contacts
         for connection, name in names.items():
             self._places[connection] = attempt, Assignment(*common, name, offers[first].address)
-            if problem := self._compare(offers[first], offers[connection]):
+            if problem := compare_offers(offers[first], offers[connection], self.settings):
                 message = f"{names[first]} and {name} differ in {problem}"
                 self._decide(attempt, Outcome(REFUSED, message))
 
@@ -345,22 +314,6 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         if offer.ticket in self.tickets:
             return self.tickets.index(offer.ticket)
         return len(self.tickets)
-
-    def _compare(self, first: Offer, other: Offer) -> str:
-        """Describes how the commands of two machines differ, with the remedy, or returns ""."""
-        if first.keeps_backend != other.keeps_backend:
-            return "--keep-backend. Give it to all machines or to none"
-        if (first.contact is None) != (other.contact is None):
-            return "--sync. Give it to all machines or to none"
-        if first.totals != other.totals:
-            return "their placeholders {TOTAL/ranks}. Give all machines the same ones"
-        parts = find_differences(first.command, other.command)
-        if not parts or self.settings.allows_differences:
-            return ""
-        return (
-            f"{', '.join(parts)}. Use the same values on all machines, or add --allow-differences "
-            "on the first machine"
-        )
 
     # Ending an attempt
 
@@ -379,40 +332,7 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             culprit = attempt.offers[assignment.name].agent
             self._decide(attempt, report.outcome._replace(culprit=culprit))
 
-    def _judge_machines(self, attempt: _Attempt, now_s: float) -> None:
-        positions = [machine.report.positions for machine in attempt.machines.values()]
-        saved = max(each.saved for each in positions)
-        if all(each.settled > saved for each in positions):
-            attempt.saved = saved
-
-        max_silence_s = self.settings.max_silence_s(attempt.history, attempt.timeout_s)
-        # Ranks notice a killed machine only once they are connected. Until then, a restart is free.
-        is_starting = self.settings.may_restart(attempt.history) and self._is_starting(
-            attempt, now_s
-        )
-        for name, machine in attempt.machines.items():
-            if machine.report.state != "running":
-                continue
-            if now_s - machine.seen_s > max_silence_s:
-                self._decide(attempt, silence(name, max_silence_s))
-            elif (attempt.peer_error or is_starting) and machine.closed_s < math.inf:
-                self._decide(attempt, disappearance(name))
-        if attempt.peer_error:
-            reported_s, outcome = attempt.peer_error
-            if now_s > reported_s + ROOT_CAUSE_S:
-                # If every machine still answers, the ranks have disagreed, and may do so again.
-                machines = attempt.machines.values()
-                if all(each.seen_s > reported_s for each in machines):
-                    outcome = outcome._replace(cause="program")
-                self._decide(attempt, outcome)
-        elif all(machine.report.state == "finished" for machine in attempt.machines.values()):
-            self._decide(attempt, Outcome())
-
-    def _is_starting(self, attempt: _Attempt, now_s: float) -> bool:
-        has_stepped = any(each.report.positions.latest for each in attempt.machines.values())
-        return not has_stepped and now_s - attempt.started_s < STARTUP_S
-
-    def _admit_if_due(self, attempt: _Attempt, now_s: float) -> None:
+    def _admit_if_due(self, attempt: Attempt, now_s: float) -> None:
         """Ends the attempt for waiting machines or another registry, once that costs no work."""
         if not self.settings.max_restarts:
             return
@@ -424,7 +344,7 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             return
         if attempt.admits_after is None:
             attempt.admits_after = attempt.saved
-        if attempt.saved > attempt.admits_after or self._is_starting(attempt, now_s):
+        if attempt.saved > attempt.admits_after or attempt.is_starting(now_s):
             hosts = ", ".join(self._machines[connection].report.host for connection in waiting)
             message = f"{hosts} has arrived"
             if self.moves_to:
@@ -432,11 +352,11 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
             code = SHELL_SIGNAL_OFFSET + signal.SIGTERM
             self._decide(attempt, Outcome(code, message, True, "arrival"))
 
-    def _find_waiting(self, attempt: _Attempt) -> dict[str, Offer]:
+    def _find_waiting(self, attempt: Attempt) -> dict[str, Offer]:
         members = {offer.agent for offer in attempt.offers.values()}
         return {key: each for key, each in self._find_offers().items() if each.agent not in members}
 
-    def _would_grow(self, attempt: _Attempt, waiting: dict[str, Offer]) -> bool:
+    def _would_grow(self, attempt: Attempt, waiting: dict[str, Offer]) -> bool:
         """Returns whether a restart with the `waiting` machines would have more ranks."""
         if not waiting or len(attempt.machines) == self.settings.max_machines:
             return False
@@ -444,13 +364,13 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         selected = select_machines(members | waiting, self.settings, attempt.history)
         return _count_ranks(selected) > _count_ranks(members)
 
-    def _can_spare(self, attempt: _Attempt, name: str) -> bool:
+    def _can_spare(self, attempt: Attempt, name: str) -> bool:
         """Returns whether a start is possible without the machine `name`."""
         offers = attempt.offers_by_connection | self._find_waiting(attempt)
         del offers[attempt.machines[name].report.connection]
         return bool(select_machines(offers, self.settings, attempt.history))
 
-    def _decide(self, attempt: _Attempt, outcome: Outcome) -> None:
+    def _decide(self, attempt: Attempt, outcome: Outcome) -> None:
         if attempt.outcome is not None:
             return
         can_spare = functools.partial(self._can_spare, attempt)
@@ -461,7 +381,7 @@ class AttemptRegistry(MachineRegistry[AttemptReport]):
         if outcome.cause == "removal" and self._first and outcome.culprit == self._first.agent:
             self._has_dropped_first = True
         if outcome.restarts:  # this comes first, so that `outcome` never shows a restart
-            self._current = _Attempt(attempt.timeout_s)
+            self._current = Attempt(attempt.timeout_s)
         self._decided = attempt
         attempt.decided_s = self._now_s()
         attempt.outcome = outcome._replace(message=outcome.message[:MAX_TEXT_LENGTH])

@@ -1,4 +1,4 @@
-"""Selects the machines of a start, so that every start of a job has the same total batch size."""
+"""Selects the machines of a start, which have the same command and keep the total batch size."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 from collections.abc import Mapping
 
 from lasgd.errors import format_count
+from lasgd.launcher.ddp.command_digests import find_differences
 from lasgd.launcher.ddp.history import History
 from lasgd.launcher.ddp.offers import Offer, RunSettings
 from lasgd.launcher.ddp.placeholders import describe_indivisible
@@ -39,6 +40,23 @@ def describe_mismatch(offers: Mapping[str, Offer], settings: RunSettings, histor
     return (
         f"{subject} would change the total batch size, because the job has begun with "
         f"{format_count(history.first_ranks, 'rank')}: give the new machine other --ranks"
+    )
+
+
+def compare_offers(first: Offer, other: Offer, settings: RunSettings) -> str:
+    """Describes how the commands of two machines differ, with the remedy, or returns ""."""
+    if first.keeps_backend != other.keeps_backend:
+        return "--keep-backend. Give it to all machines or to none"
+    if (first.contact is None) != (other.contact is None):
+        return "--sync. Give it to all machines or to none"
+    if first.totals != other.totals:
+        return "their placeholders {TOTAL/ranks}. Give all machines the same ones"
+    parts = find_differences(first.command, other.command)
+    if not parts or settings.allows_differences:
+        return ""
+    return (
+        f"{', '.join(parts)}. Use the same values on all machines, or add --allow-differences "
+        "on the first machine"
     )
 
 

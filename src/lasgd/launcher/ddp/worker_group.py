@@ -18,7 +18,8 @@ from lasgd.ddp.patching import bootstrap_variables
 from lasgd.launcher.control.agent import Agent, thread_variables
 from lasgd.launcher.control.heartbeat import Heartbeat
 from lasgd.launcher.ddp import program_hooks
-from lasgd.launcher.ddp.attempts import LINGER_S, ROOT_CAUSE_S
+from lasgd.launcher.ddp.attempt_state import ROOT_CAUSE_S
+from lasgd.launcher.ddp.attempts import LINGER_S
 from lasgd.launcher.ddp.offers import (
     DEFAULT_TIMEOUT_S,
     REFUSED,
