@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 
+import psutil
 import pytest
 
 from lasgd.launcher.ddp.worker_group import STOP_RULES
@@ -104,13 +105,18 @@ def test_a_rank_that_ignores_sigterm_is_killed_after_the_shutdown_timeout(
 ):
     monkeypatch.setenv("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", variable)
     code = "from lasgd.system.launcher_protocol import announce_process; announce_process()\n"
-    code += "signal.signal(signal.SIGTERM, signal.SIG_IGN); print('READY'); time.sleep(600)"
+    code += "signal.signal(signal.SIGTERM, signal.SIG_IGN); print(os.getpid(), 'READY')\n"
+    code += "time.sleep(600)"
     machine = run(f"--ranks=1 {options}", code)
     machine.wait_printed("READY")
+    rank = psutil.Process(int(re.findall(r"(\d+) READY", machine.output)[0]))
     begin_s = time.perf_counter()
     machine.send_signal(signal.SIGTERM)
     assert_ended([machine], 143)
     assert expected_s <= time.perf_counter() - begin_s < STOP_RULES.grace_s
+    _, alive = psutil.wait_procs([rank], timeout=5)
+    # A container may have no process that reaps it.
+    assert all(each.status() == psutil.STATUS_ZOMBIE for each in alive)
 
 
 def test_an_invitation_serves_a_sweep_until_it_is_renewed(run, pair, tmp_path):

@@ -20,6 +20,9 @@ from lasgd.system.process_trees import ProcessGroup
 from lasgd.system.signals import SIGKILL, signal_name
 from lasgd.system.timeouts import POLL_INTERVAL_S
 
+MIN_KILL_WAIT_S = 1.0
+"""A kill takes a moment, and the rest of a group is killed only once its leader has exited."""
+
 
 class ChildProcess(ProcessGroup):
     """A subprocess without stdin whose output is appended to `log`, or inherited if `log` is None.
@@ -45,7 +48,7 @@ class ChildProcess(ProcessGroup):
     def wait_killed(self) -> None:
         """Kills the process and the rest of its group."""
         self.signal_group(SIGKILL)
-        wait_stopped([self], SIGKILL, grace_s=1.0)
+        wait_stopped([self], SIGKILL, grace_s=MIN_KILL_WAIT_S)
 
 
 def wait_stopped(
@@ -68,7 +71,7 @@ def wait_stopped(
     for child in children:
         child.kill()
         with suppress(subprocess.TimeoutExpired):  # a process can be stuck in the kernel
-            child.wait(grace_s)
+            child.wait(max(grace_s, MIN_KILL_WAIT_S))
 
 
 def describe_exit(code: int) -> str:

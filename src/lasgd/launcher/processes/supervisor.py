@@ -326,7 +326,7 @@ class ProcessSupervisor:
         """Sends `signum` to all ranks, and kills them after the grace period or another Ctrl-C."""
         count = self._interrupts.count
         grace_s = self._rules.abort_grace_s
-        if grace_s is None:
+        if grace_s is None or signum == SIGKILL:
             grace_s = GRACE_S
         wait_stopped(
             self._running.values(), signum, grace_s, lambda: self._interrupts.count > count
