@@ -51,6 +51,7 @@ def read(folder: Path) -> Checkpoint:
 def load(root: Path) -> Checkpoint:
     """Checks all checkpoints, and returns the newest."""
     checkpoints = [Checkpoint(), *map(read, find_folders(root))]
+    assert not any(root.glob("tmp*")), f"mixed: {root} has the folder of an unfinished save"
     for name in checkpoints[-1].samples:
         assert (root / "samples" / name).exists(), f"mixed: {root} lacks the sample {name}"
     return checkpoints[-1]

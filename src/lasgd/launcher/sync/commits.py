@@ -108,7 +108,7 @@ class Merger:
         for _, (old, new) in pairs:
             renames = new.renamed.items() - old.renamed.items()
             for source, (_, target) in sorted(renames, key=lambda pair: pair[1]):
-                self._rename(f"{source}/", target)
+                self._rename(source, target)
         for machine, (old, new) in pairs:
             self._remove(machine, dict(new.removed.items() - old.removed.items()))
 
@@ -130,20 +130,22 @@ class Merger:
         if self._writers.pop(path, None) is None and entry:
             self.deleted.append((path, entry.content))
 
-    def _rename(self, prefix: str, target: str) -> None:
+    def _rename(self, source: str, target: str) -> None:
         """Moves the files that other machines have written to their copies of a renamed folder."""
-        entries = {path: entry for path, (entry, _) in self.moved.items()}
+        moved = {}
+        for path, (entry, folder) in self.moved.items():
+            if _is_within(path, source):
+                moved[target + path.removeprefix(source)] = entry, target
+            elif not _is_within(path, target):
+                moved[path] = entry, folder
         for path, (writer, _) in sorted(self._writers.items()):
-            if path.startswith(prefix) and prefix[:-1] not in self._merged[writer].renamed:
-                entries[path] = self._listing[path]
+            if _is_within(path, source) and source not in self._merged[writer].renamed:
+                new_path, entry = target + path.removeprefix(source), self._listing[path]
+                moved[new_path] = entry, target
                 self._drop(path)
-                if f"{target}/{path.removeprefix(prefix)}" not in self._listing:
-                    self.deleted.append((path, entries[path].content))
-        replaced = prefix, f"{target}/"
-        self.moved = {key: each for key, each in self.moved.items() if not key.startswith(replaced)}
-        for path, entry in entries.items():
-            if path.startswith(prefix):
-                self.moved[f"{target}/{path.removeprefix(prefix)}"] = entry, target
+                if new_path not in self._listing:
+                    self.deleted.append((path, entry.content))
+        self.moved = moved
 
     def _remove(self, machine: int, removed: dict[str, int]) -> None:
         for path, (writer, position) in list(self._writers.items()):
@@ -153,3 +155,7 @@ class Merger:
                 self._drop(path)
         for path in sorted(removed.keys() - self._writers.keys()):
             self._drop(path)
+
+
+def _is_within(path: str, folder: str) -> bool:
+    return f"{path}/".startswith(f"{folder}/")
