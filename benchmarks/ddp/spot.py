@@ -6,7 +6,7 @@ trainers   Trainer with DDP, FSDP2 and ZeRO-2, and Lightning, on three hosts at 
 restart    the time from a kill until the program's first line runs again, beside torchrun's
 schedules  seeded schedules of such faults, with a DDP program that checks what it loads
 speed      the steps of a DDP program at D = 10 while a large checkpoint travels
-size       the launchers' memory, reads and traffic for 2 GB, and for 20,000 files
+size       the launchers' memory, reads and traffic for 2 GB and 20,000 files, and for a tenth
 """
 
 import functools
@@ -45,6 +45,7 @@ PROGRAM_BYTES = 4 * 74_240
 STEP_S = 0.04
 RESTARTS = 3
 LARGE_BYTES = 10**9  # of each of two files
+COSTS = ("first_start_s", "restart_s", "peak_mb", "read_mb")
 
 
 @contextmanager
@@ -240,6 +241,10 @@ def bars(runs: Runs) -> Iterator[Bar]:
         growth = runs["2 GB"]["peak_mb"] - runs["20 MB"]["peak_mb"]
         yield Bar("further memory for files of 1 GB", growth, at_most=100, unit=" MB")
         yield Bar("reads beside 2 GB of unchanged files", runs["2 GB"]["read_mb"], None, 20, " MB")
+    for tenth, whole in (("200 MB", "2 GB"), ("2,000 files", "20,000 files")):
+        if {tenth, whole} <= runs.keys():
+            growth = max(runs[whole][key] / runs[tenth][key] for key in COSTS)
+            yield Bar(f"the largest cost of {whole} over that of {tenth}", growth, at_most=10)
 
 
 def main() -> int:
@@ -270,7 +275,9 @@ def main() -> int:
         "speed": {"speed": measure_speed},
         "size": {
             "20 MB": bind(measure_size, LARGE_BYTES // 100, 2),
+            "200 MB": bind(measure_size, LARGE_BYTES // 10, 2),
             "2 GB": bind(measure_size, LARGE_BYTES, 2),
+            "2,000 files": bind(measure_size, 300, 2_000),
             "20,000 files": bind(measure_size, 300, 20_000),
         },
     }
