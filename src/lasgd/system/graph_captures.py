@@ -23,10 +23,10 @@ THREAD_LOCAL_MODE = 1
 @contextlib.contextmanager
 def ignoring_other_threads() -> Iterator[None]:
     """Exempts the calling thread from the captures of other threads, within a `with` block."""
-    if not torch.cuda.is_initialized():
+    exchange = _load_exchange() if torch.cuda.is_initialized() else None
+    if exchange is None:
         yield
         return
-    exchange = _load_exchange()
     mode = ctypes.pointer(ctypes.c_int(THREAD_LOCAL_MODE))
     exchange(mode)  # which leaves the previous mode in its argument
     try:
@@ -36,9 +36,12 @@ def ignoring_other_threads() -> Iterator[None]:
 
 
 @functools.cache
-def _load_exchange() -> Callable[[Any], int]:
+def _load_exchange() -> Callable[[Any], int] | None:
     # PyTorch has no binding for this function.
-    library = torch.cuda._utils._get_gpu_runtime_library()
+    try:
+        library = torch.cuda._utils._get_gpu_runtime_library()
+    except OSError:  # ROCm's library has no fixed place. Only a capture suffers, and then raises.
+        return None
     if torch.version.hip:
         return library.hipThreadExchangeStreamCaptureMode
     return library.cuThreadExchangeStreamCaptureMode

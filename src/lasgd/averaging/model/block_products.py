@@ -126,14 +126,15 @@ def _suits_kernel(matrix: Tensor, vector: Tensor) -> bool:
 
 @functools.cache
 def _has_kernel(device: torch.device, dtype: torch.dtype, product_dtype: torch.dtype) -> bool:
-    """Tries the kernel, because Triton also needs a C compiler, a cache folder and a recent GPU."""
+    """Tries the kernel, which needs a C compiler, a cache and a recent GPU. Synchronizes."""
     if not devices.may_have_triton(device):
         return False
     blocks = torch.ones(1, BLOCK_ELEMENTS, dtype=dtype, device=device)
     vector = torch.ones(BLOCK_ELEMENTS, dtype=product_dtype, device=device)
+    product = vector.new_zeros(1)
     try:
-        _AddressedBlocks([blocks], vector).write_products(vector.new_empty(1))
+        _AddressedBlocks([blocks], vector).write_products(product)
     except Exception as error:
         logging.getLogger("lasgd").info(f"searching for writes without Triton: {error!r}")
         return False
-    return True
+    return product.item() == BLOCK_ELEMENTS
