@@ -70,6 +70,7 @@ BLOCKS = {
     "sharded_cost": cost_blocks.sharded_cost,
     "sharded_resumed": ddp_blocks.sharded_resumed,
     "sharded_trl": ddp_blocks.sharded_trl,
+    "resizing": spot_blocks.resizing,
     "spot": spot_blocks.spot,
     "update_rule": rule_blocks.update_rule,
 }

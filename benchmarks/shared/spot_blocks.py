@@ -24,6 +24,31 @@ def spot(results: Mapping[str, Result]) -> str:
     return "\n".join(part(runs) for part in parts)
 
 
+def resizing(results: Mapping[str, Result]) -> str:
+    """Describes ddp/resizing.py."""
+    rows = [
+        [
+            "run",
+            "starts at the steps",
+            "samples seen once",
+            "batches and schedule",
+            "statistical efficiency",
+        ]
+    ]
+    for name, run in sorted(results["ddp_resizing"]["figures"]["runs"].items()):
+        is_same = run["has_same_batches"] and run["has_same_schedule"]
+        rows.append(
+            [
+                name,
+                ", ".join(step for step, _ in run["starts"]),
+                f"{run['seen_once']:,} of {run['samples']:,}",
+                "the same" if is_same else "different",
+                f"{efficiency([run['loss']], [run['whole']], [run['half']]):.2f}",
+            ]
+        )
+    return table(rows)
+
+
 def _trainers(runs: Runs) -> str:
     rows = [["program", "resumed from the steps", "statistical efficiency"]]
     for name, label in TRAINER_LABELS.items():

@@ -37,7 +37,7 @@ def read_job(job, host=0):
 
 
 def wait_checkpoint(job, host=0):
-    """Waits until two further saves have passed, and returns a step that all machines have."""
+    """Returns the step of the next save, once later saves have given it the time to be copied."""
     step = int(job.wait_next(r"SAVED (\d+)", host))
     job.wait_next("SAVED", host, count=3)
     return step
@@ -157,7 +157,7 @@ def test_watch_shows_the_newest_checkpoint_also_while_one_machine_trains_alone(c
     job = create("--machines=1:2")
     job.environment |= {"LASGD_RUN": "run"}
     job.start(0, 1)
-    job.wait_until(lambda: read_job(job).get("checkpoint"))
+    job.wait_until(lambda: (read_job(job).get("checkpoint") or {}).get("machines") == 2)
     job.lose(1)
     resumed = int(job.wait_next(r"LOADED (\d+) on 1"))
     job.wait_until(lambda: (read_job(job)["checkpoint"] or {"steps": 0})["steps"] > resumed + 1)
