@@ -42,4 +42,5 @@ def test_another_thread_may_wait_for_a_copy_during_a_capture(device):
         thread = threading.Thread(target=lambda: copies.append(copy.wait()))
         thread.start()
         thread.join()
+    torch.cuda.synchronize()
     assert copies == [1]
