@@ -54,6 +54,7 @@ BLOCKS = {
     "ddp_trainers": ddp_blocks.trainers,
     "families": rule_blocks.families,
     "faults": user_blocks.faults,
+    "folder_histories": spot_blocks.folder_histories,
     "forecast": ddp_blocks.forecast,
     "headlines": readme_blocks.headlines,
     "imagenet": ddp_blocks.imagenet,

@@ -1,4 +1,4 @@
-"""The generated block on jobs whose machines come and go."""
+"""The generated blocks on jobs whose machines come and go."""
 
 from __future__ import annotations
 
@@ -47,6 +47,19 @@ def resizing(results: Mapping[str, Result]) -> str:
             ]
         )
     return table(rows)
+
+
+def folder_histories(results: Mapping[str, Result]) -> str:
+    """Describes resilience/folder_histories.py."""
+    figures = dict(results["folder_histories"]["figures"])
+    events, violations = figures.pop("events"), figures.pop("violations")
+    detected = sum(seed is not None for seed in figures.values())
+    return paragraph(
+        f"In {len(violations) or 'none'} of {events['finish']:,} histories with",
+        f"{events['kill']:,} kills and {events['power loss']:,} power losses, a file was lost, a",
+        "start went back or a checkpoint was mixed.",
+        f"The same test detects {detected} of {len(figures)} planted faults.",
+    )
 
 
 def _trainers(runs: Runs) -> str:
