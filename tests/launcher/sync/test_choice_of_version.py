@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from lasgd.errors import ConfigurationError
 from lasgd.launcher.sync import shared_folder
 from lasgd.launcher.sync.commits import Changes, Commit, Manifest
 from lasgd.launcher.sync.listings import Entry
@@ -40,12 +41,28 @@ def test_a_history_stays_that_of_its_job_when_the_command_changes():
     assert rank_candidates([short, long], {"new"})[0] == long
 
 
-@pytest.mark.parametrize(("modified_ns", "counts"), [(4, False), (6, True)])
-def test_a_file_from_another_folder_replaces_only_an_older_one(modified_ns, counts):
-    chosen = Commit.create(1, 1, Manifest({"last": Entry("file", "1" * 64, 1, 0, 5)}))
-    edits = Changes({"last": (Entry("file", "2" * 64, 1, 0, modified_ns), 0)})
+def is_taken_from_another_folder(path, modified_ns, steps=150):
+    listing = {
+        "last.pt": Entry("file", "1" * 64, 9000, 0, 5),
+        "config": Entry("file", "2" * 64, 20, 0, 5),
+    }
+    edits = Changes({path: (listing[path]._replace(content="3" * 64, modified_ns=modified_ns), 0)})
     holdings = Holdings("train", False, [], None, edits)
-    assert select_edits(holdings, chosen) == (edits if counts else Changes())
+    return select_edits(holdings, Commit.create(steps, 1, Manifest(listing)), "gpu-b") == edits
+
+
+def test_a_file_from_another_folder_replaces_only_an_older_one():
+    assert is_taken_from_another_folder("config", modified_ns=6)
+    assert is_taken_from_another_folder("last.pt", modified_ns=6, steps=0)
+    assert not is_taken_from_another_folder("config", modified_ns=4)
+    assert not is_taken_from_another_folder("last.pt", modified_ns=4)
+
+
+def test_a_later_checkpoint_of_unknown_steps_does_not_replace_that_of_a_job():
+    with pytest.raises(
+        ConfigurationError, match=r"after 150 steps, but gpu-b has a later last\.pt"
+    ):
+        is_taken_from_another_folder("last.pt", modified_ns=6)
 
 
 @pytest.fixture

@@ -143,4 +143,7 @@ def _find_place(inventory: Inventory) -> Path:
 def _announce(inventory: Inventory, aside: Path) -> None:
     if aside.exists():
         files.sync_all([*aside.rglob("*"), aside, aside.parent, inventory.store.folder])
-        inventory.warn(f"files that are not part of the newest checkpoint were moved to {aside}")
+        inventory.warn(
+            "files that are not known to belong to the newest complete checkpoint were moved to "
+            f"{aside}"
+        )

@@ -15,12 +15,13 @@ from typing import Any
 
 from msgspec import Struct
 
-from lasgd.errors import PeerError, format_bytes
+from lasgd.errors import ConfigurationError, PeerError, format_bytes
 from lasgd.launcher.sync.commits import Changes, Commit, Merger, Version
 from lasgd.launcher.sync.fetching import Goal, Transfer
 from lasgd.launcher.sync.inventory import Inventory
 from lasgd.launcher.sync.listings import Digest, check_listing, objects_of, unpack
 from lasgd.launcher.sync.replication import Team
+from lasgd.launcher.sync.snapshots import MAX_STATUS_BYTES
 from lasgd.network.messaging.protocol import Label
 from lasgd.system.timeouts import POLL_INTERVAL_S, NoProgressTimeout
 
@@ -68,7 +69,10 @@ class Reconciliation:
         return self.wait_gathered("holdings", own, schema=Holdings)
 
     def wait_agreed(self, holdings: Sequence[Holdings]) -> Commit:
-        """Returns the version with which the start begins, once the store has all its files."""
+        """Returns the version with which the start begins, once the store has all its files.
+
+        Raises ConfigurationError if only the user can know which checkpoint is further.
+        """
         inventory = self._inventory
         versions = {version for each in holdings for version in each.versions}
         self._wait_fetched({each.digest: each.size for each in versions})
@@ -92,8 +96,15 @@ class Reconciliation:
         # The old files of a further machine must not replace the checkpoints of a running job.
         if not any(each.is_running for each in holdings):
             # A user's deletion is no proof for the copies of other machines, which are set aside.
-            edits = [select_edits(each, chosen) for each in holdings]
+            pairs = zip(holdings, self._team.hosts, strict=True)
+            edits = [select_edits(each, chosen, host) for each, host in pairs]
             listing = Merger(manifest, len(holdings)).merge(edits)
+            if chosen.version.steps and commands.isdisjoint(manifest.commands):
+                inventory.warn(
+                    f"{inventory.root} gets the checkpoint that another command line has saved "
+                    f"after {chosen.version.steps:,} steps. To begin afresh instead, delete the "
+                    "folder on all machines"
+                )
         check_listing(listing, "a machine")
         self._wait_fetched(objects_of(listing))
         history = sorted(commands.union(manifest.commands))
@@ -159,14 +170,27 @@ def rank_candidates(candidates: Sequence[Commit], commands: set[str]) -> list[Co
     return sorted(candidates, key=order, reverse=True)
 
 
-def select_edits(holdings: Holdings, chosen: Commit) -> Changes:
-    """Returns those changes of a machine's user that apply to the `chosen` version."""
+def select_edits(holdings: Holdings, chosen: Commit, host: str) -> Changes:
+    """Returns those changes of the user of `host` that apply to the `chosen` version."""
     if holdings.published == chosen.version:
         return holdings.edits
     # The user has seen other files, so a deletion only clears a stale copy. Files may be added,
     # but not from a folder that would put an older file in the place of a newer one.
-    for path, (entry, _) in holdings.edits.written.items():
-        other = chosen.manifest.listing.get(path, entry)
-        if other.content != entry.content and other.modified_ns > entry.modified_ns:
-            return Changes()
+    listing = chosen.manifest.listing
+    rivals = {
+        path: entry
+        for path, (entry, _) in holdings.edits.written.items()
+        if listing.get(path, entry).content != entry.content
+    }
+    if any(listing[path].modified_ns > entry.modified_ns for path, entry in rivals.items()):
+        return Changes()
+    # A later checkpoint may be the result of the finished job, or that of a short trial.
+    largest = max(chosen.objects.values(), default=0)
+    for path in rivals if chosen.version.steps else ():
+        if listing[path].size >= min(MAX_STATUS_BYTES, largest / 2):
+            raise ConfigurationError(
+                f"--sync: the job has saved {path} after {chosen.version.steps:,} steps, but "
+                f"{host} has a later {path} whose steps are unknown. To continue the job, move "
+                f"the folder of {host} away. To continue from that file, move the others away"
+            )
     return Changes(holdings.edits.written)

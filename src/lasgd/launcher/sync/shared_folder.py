@@ -117,6 +117,12 @@ class SharedFolder:
         found = inventory.scan()
         left = inventory.state.left
         if left is None:  # the changes may as well be a save that was cut off
+            if inventory.state.known:
+                self._say_once(
+                    f"the previous command was killed, so later changes to {self.root} do not "
+                    "count, and deleted checkpoints come back. To change the folder, end this "
+                    "command with Ctrl-C first. To begin afresh, delete the folder itself"
+                )
             return Changes()
         # To clear a whole copy is no request to clear those of the other machines.
         if left.keys().isdisjoint(found):
@@ -165,7 +171,7 @@ class SharedFolder:
         base = reconciliation.wait_agreed(holdings)
 
         if base.version.steps and not self._team:
-            self._say_once(f"{self.root} now has the newest complete checkpoint of this job")
+            self._say_once(f"{self.root} now has the newest complete checkpoint")
         self._team = team
         self._edits = Changes()
         self._logs = set()
