@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 
 from census.runs import efficiency
@@ -51,14 +52,16 @@ def resizing(results: Mapping[str, Result]) -> str:
 
 def folder_histories(results: Mapping[str, Result]) -> str:
     """Describes resilience/folder_histories.py."""
-    figures = dict(results["folder_histories"]["figures"])
-    events, violations = figures.pop("events"), figures.pop("violations")
-    detected = sum(seed is not None for seed in figures.values())
+    runs = results["folder_histories"]["figures"]["runs"].values()
+    blocks = [run for run in runs if "histories" in run]
+    events = sum((Counter(run["events"]) for run in blocks), Counter())
+    violations = sum(len(run["violations"]) for run in blocks)
+    detected = [run["first_seed"] is not None for run in runs if "first_seed" in run]
     return paragraph(
-        f"In {len(violations) or 'none'} of {events['finish']:,} histories with",
+        f"In {violations or 'none'} of {sum(run['histories'] for run in blocks):,} histories with",
         f"{events['kill']:,} kills and {events['power loss']:,} power losses, a file was lost, a",
         "start went back or a checkpoint was mixed.",
-        f"The same test detects {detected} of {len(figures)} planted faults.",
+        f"The same test detects {sum(detected)} of {len(detected)} planted faults.",
     )
 
 
