@@ -77,8 +77,9 @@ def main() -> int:
         block = seeds[begin : begin + BLOCK_SEEDS]
         name = f"seeds {block[0]} to {block[-1]}"
         stored.measure({name: partial(check_seeds, block, arguments.jobs)})
-    for name in () if arguments.quick else DEFECTS:  # one at a time, because each patches lasgd
-        stored.measure({name: partial(check_defect, name, seeds)})
+    for name in () if arguments.quick else DEFECTS:
+        if arguments.again or name not in stored.runs:
+            stored.add(name, check_defect(name, seeds))  # a history needs the main thread
     return stored.finish()
 
 

@@ -1,5 +1,6 @@
 """With which version a start begins, also from a store of the earlier format."""
 
+import hashlib
 import os
 import shutil
 import tarfile
@@ -10,7 +11,9 @@ import pytest
 from lasgd.errors import ConfigurationError
 from lasgd.launcher.sync import shared_folder
 from lasgd.launcher.sync.commits import Changes, Commit, Manifest
+from lasgd.launcher.sync.inventory import Inventory
 from lasgd.launcher.sync.listings import Entry
+from lasgd.launcher.sync.publishing import adopt
 from lasgd.launcher.sync.reconciliation import Holdings, rank_candidates, select_edits
 from lasgd.launcher.sync.shared_folder import SharedFolder
 from spot_jobs import files_of
@@ -63,6 +66,27 @@ def test_a_later_checkpoint_of_unknown_steps_does_not_replace_that_of_a_job():
         ConfigurationError, match=r"after 150 steps, but gpu-b has a later last\.pt"
     ):
         is_taken_from_another_folder("last.pt", modified_ns=6)
+
+
+@pytest.mark.parametrize("was_visible", [False, True])
+def test_a_stored_file_that_a_user_has_replaced_unseen_is_set_aside(tmp_path, was_visible):
+    inventory = Inventory(tmp_path, (), print)
+
+    def create_child(parent, content):
+        inventory.store.add_bytes(content)
+        entry = Entry("file", hashlib.sha256(content).hexdigest(), len(content), 0o644, 5)
+        return parent.create_child(150, {"last.pt": entry}, [], [])
+
+    job = create_child(Commit(), b"the job's")
+    inventory.keep([job])
+    if was_visible:
+        adopt(inventory, job)
+        (tmp_path / "last.pt").unlink()
+    adopt(inventory, create_child(job, b"the user's"))
+    inventory.lock.close()
+    aside = [path.read_bytes() for path in tmp_path.glob(".lasgd-sync/set-aside/*/last.pt")]
+    assert aside == ([] if was_visible else [b"the job's"])
+    assert (tmp_path / "last.pt").read_bytes() == b"the user's"
 
 
 @pytest.fixture

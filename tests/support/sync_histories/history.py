@@ -49,6 +49,13 @@ class Machine:
     was_killed: bool = False
     secured: Checkpoint = field(default_factory=Checkpoint)
     """The newest checkpoint that the machine must have completely."""
+    samples: set[bytes] = field(default_factory=set)
+    """The contents of that checkpoint's samples, which a user may have written over."""
+
+    def secure(self, checkpoint: Checkpoint, first: Machine) -> None:
+        self.secured = checkpoint
+        folder = first.disk.root / "samples"
+        self.samples = {(folder / name).read_bytes() for name in checkpoint.samples}
 
 
 class Outcome(NamedTuple):
@@ -158,16 +165,27 @@ class History:
             self._is_safe = True
             for folder in folders:
                 shutil.rmtree(folder)
-            machine.secured = Checkpoint()
+            machine.secure(Checkpoint(), machine)
             self._accept_losses(keeps_secured=False)
         elif kind in ("clear", "wipe"):
             for path in root.glob("*" if kind == "wipe" else "[!.]*"):
                 (shutil.rmtree if path.is_dir() else Path.unlink)(path)
-            machine.secured = Checkpoint()
+            machine.secure(Checkpoint(), machine)
             self._accept_losses(keeps_secured=True)
         else:
             return
         self.events.append(f"{kind}: {machine.name}")
+        if kind in ("note", "wipe"):
+            self._rewrite_samples(machine, name)
+
+    def _rewrite_samples(self, machine: Machine, content: str) -> None:
+        """Writes over files of the job, also over some that only other machines have."""
+        for sample in sorted({name for each in self._machines for name in each.secured.samples}):
+            path = machine.disk.root / "samples" / sample
+            if path.exists():
+                self._required.discard(path.read_bytes())
+            machine.disk.write(path, content.encode(), is_durable=True)
+            self._required.add(content.encode())
 
     def _is_stale(self, machine: Machine, members: list[Machine]) -> bool:
         """Deleting the checkpoints of a current copy would be a request to go back."""
@@ -320,8 +338,9 @@ class History:
                 self._network.messages,
             )
             idle_ticks = (idle_ticks + 1) * is_idle
-        for machine in members:
-            machine.secured = checkpoint or machine.secured
+        if checkpoint:
+            for machine in members:
+                machine.secure(checkpoint, members[0])
 
     def _read_progress(self) -> MachineProgress:
         at = self._position
@@ -346,7 +365,7 @@ class History:
                 f"had step {machine.secured.step}"
             )
             assert _visible(machine.disk.read_all()) == expected, "mixed: the machines differ"
-            machine.secured = checkpoint
+            machine.secure(checkpoint, members[0])
         return checkpoint.step
 
     def _read_files(self, with_objects: bool) -> list[tuple[str, bytes]]:
@@ -358,7 +377,10 @@ class History:
         ]
 
     def _find_secured(self) -> set[bytes]:
-        return {each for machine in self._machines for each in machine.secured.contents.values()}
+        contents = set()
+        for machine in self._machines:
+            contents.update(machine.secured.contents.values(), machine.samples)
+        return contents
 
     def _accept_losses(self, keeps_secured: bool) -> None:
         """Forgets what a user has deleted the last ordinary copy of."""
