@@ -60,6 +60,7 @@ def test_a_misspelt_placeholder_gets_an_example(word):
         ("--machines=2:3", "{7/ranks}", "2 to 3 machines with 1 rank each cannot divide {7/ranks}"),
         ("--machines=1:2 --ranks=8", "{4/ranks}", "such as {16/ranks}"),
         ("--ranks=3", "{4/ranks}", "such as {6/ranks}"),
+        ("--ranks=3", "{12/ranks},{8/ranks}", "such as {9/ranks}"),
         ("--hosts=localhost,localhost --ranks=2", "{6/ranks}", "such as {8/ranks}"),
         ("--join=127.0.0.1:1", "{4/rank}", "{4/rank} is not a placeholder"),
     ],

@@ -93,7 +93,8 @@ def check_range(
 def describe_indivisible(totals: Sequence[int], subject: str, world_size: int) -> str:
     """Returns a sentence with an example that `world_size` ranks would divide."""
     written = " and ".join(f"{{{total}/ranks}}" for total in dict.fromkeys(totals))
-    example = world_size * math.ceil(totals[0] / world_size)
+    failing = next((total for total in totals if total % world_size), totals[0])
+    example = world_size * math.ceil(failing / world_size)
     return (
         f"{subject} cannot divide {written}: write a multiple of their ranks, such as "
         f"{{{example}/ranks}}"
