@@ -28,10 +28,14 @@ PAGES = (FOLDER.parent / "README.md", FOLDER / "README.md", *sorted(DOCS.rglob("
 _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL)
 
 
+def _describe_machine(card: Mapping[str, object]) -> str:
+    torch = f"PyTorch {card['torch']}" if card["torch"] else "no PyTorch"
+    return f"{card['cpu_count']} cores of an {card['cpu']}, with Python {card['python']} and {torch}"
+
+
 def run_cards(results: Mapping[str, Result]) -> str:
     """Describes the machine of the stored results, and tabulates their commands and commits."""
-    machine = "{cpu_count} cores of an {cpu}, with Python {python} and PyTorch {torch}"
-    machines = sorted({machine.format(**result["card"]) for result in results.values()})
+    machines = sorted({_describe_machine(result["card"]) for result in results.values()})
     rows = [["result", "command", "commit"]]
     for name, result in results.items():
         command = result["card"]["command"].removeprefix("python benchmarks/").replace("|", "\\|")
