@@ -30,7 +30,9 @@ _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL
 
 def _describe_machine(card: Mapping[str, object]) -> str:
     torch = f"PyTorch {card['torch']}" if card["torch"] else "no PyTorch"
-    return f"{card['cpu_count']} cores of an {card['cpu']}, with Python {card['python']} and {torch}"
+    return (
+        f"{card['cpu_count']} cores of an {card['cpu']}, with Python {card['python']} and {torch}"
+    )
 
 
 def run_cards(results: Mapping[str, Result]) -> str:
