@@ -16,8 +16,8 @@ DETECTIONS = {
     "a name is a proof": (17, "lost"),
 }
 """A seed that detects each defect, as the benchmark reports it, and the invariant that fails."""
-SEEDS = {*range(25), *(seed for seed, _ in DETECTIONS.values()), 586}
-"""The last one adds a file to a folder that has been cleared."""
+SEEDS = {*range(25), *(seed for seed, _ in DETECTIONS.values()), 586, 1932}
+"""The last two add a file or a subfolder to a folder that has been cleared."""
 
 
 @pytest.mark.parametrize("seed", sorted(SEEDS))

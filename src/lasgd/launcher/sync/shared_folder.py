@@ -125,7 +125,7 @@ class SharedFolder:
                 )
             return Changes()
         # To clear a whole copy is no request to clear those of the other machines.
-        if left.keys().isdisjoint(found):
+        if all(left[path].kind == "folder" for path in left.keys() & found.keys()):
             inventory.state.published = None
             commits = inventory.state.commits
             inventory.state.commits = [
