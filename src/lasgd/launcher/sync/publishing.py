@@ -82,16 +82,19 @@ def publish(inventory: Inventory, commit: Commit, spared: Collection[str] = ()) 
                 continue
             else:
                 files.replace(staged[path], root / path)
+                found.pop(path, None)
             equal.add(path)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 
     inventory.state.known = {}
     for path in equal:
-        entry = listing[path]
-        if entry.kind != "link":
-            os.utime(root / path, ns=(entry.modified_ns, entry.modified_ns))
-        if status := read_stat(root / path):
+        entry, status = listing[path], found.get(path)
+        if not status or entry.kind != "file" or status.modified_ns != entry.modified_ns:
+            if entry.kind != "link":
+                os.utime(root / path, ns=(entry.modified_ns, entry.modified_ns))
+            status = read_stat(root / path)
+        if status:
             inventory.state.known[path] = KnownFile(status, entry)
     files.sync_all({(root / path).parent for path in (*absent, *unwanted)})
     inventory.state.published = commit.version
