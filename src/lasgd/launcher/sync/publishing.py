@@ -29,11 +29,11 @@ SET_ASIDE = "set-aside"
 
 def adopt(inventory: Inventory, commit: Commit) -> None:
     """Makes `commit` the only version, and publishes it. Raises OSError and ConfigurationError."""
-    *earlier, parent = commit.manifest.ancestors
+    ancestors = commit.manifest.ancestors
     for version, manifest in inventory.state.commits:
         # Users have made `commit` of its parent, and this machine's user may never have seen that.
-        is_seen = version.digest == parent and version == inventory.state.published
-        if version.digest not in earlier and not is_seen:
+        is_seen = version == inventory.state.published
+        if version.digest not in (ancestors if is_seen else ancestors[:-1]):
             _rescue(inventory, manifest.listing, commit.manifest.listing)
     inventory.state.left = None
     inventory.keep([commit])
