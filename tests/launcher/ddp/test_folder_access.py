@@ -5,7 +5,8 @@ from collections import Counter
 
 import pytest
 
-from lasgd.launcher.ddp.folder_access import FolderAccess
+from lasgd.launcher.ddp import program_hooks
+from lasgd.launcher.ddp.folder_access import REMEDY, FolderAccess
 
 
 @pytest.fixture
@@ -54,3 +55,14 @@ def test_looking_for_a_file_in_every_step_waits_for_the_network_only_once(job, t
         job.other.note_lookup(False, tmp_path / "stop")
         job.other.note_lookup(False, tmp_path.parent / "elsewhere")
     assert job.counters.total() == 1
+
+
+@pytest.mark.parametrize("is_inside", [True, False])
+@pytest.mark.parametrize("has_filename", [True, False])
+def test_a_missing_file_of_the_folder_gets_the_remedy(tmp_path, is_inside, has_filename):
+    path = str(tmp_path / ("out" if is_inside else "data") / "best.ckpt")
+    error = FileNotFoundError(2, "No such file", path) if has_filename else FileNotFoundError(path)
+    launch = types.SimpleNamespace(sync=str(tmp_path / "out"))
+    printed = []
+    program_hooks._on_exception(launch, lambda *each: printed.append(each[1]), None, error, None)
+    assert (REMEDY in str(printed[0])) == is_inside

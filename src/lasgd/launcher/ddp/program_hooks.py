@@ -204,7 +204,8 @@ def _on_exception(launch: Launch, previous: Any, kind: type, error: Any, traceba
         # This rank may exit before the one that has caused it, and must not be taken for the cause.
         error = PeerError(read_failure() or f"Gloo has lost another rank: {error}")
     is_missing = launch.sync and isinstance(error, FileNotFoundError)
-    if is_missing and locate(Path(launch.sync), error.filename):
+    # Lightning has the path only in its message.
+    if is_missing and (locate(Path(launch.sync), error.filename) or launch.sync in str(error)):
         hint = f"{error}. If another machine has written it: {REMEDY}"
         error = FileNotFoundError(hint).with_traceback(traceback)
     # A parent, such as `accelerate launch`, only raises that its child has failed.
