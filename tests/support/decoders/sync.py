@@ -6,6 +6,7 @@ import msgspec
 
 from decoders.network import Process
 from decoders.target import EndOfInput, Target, messages_of, sequence
+from lasgd.errors import ConfigurationError
 from lasgd.launcher.sync.commits import Changes, Commit, Manifest, Merger
 from lasgd.launcher.sync.listings import Entry, check_listing, pack, unpack
 from lasgd.launcher.sync.reconciliation import Holdings, rank_candidates, select_edits
@@ -31,7 +32,9 @@ def process_start(data: bytes) -> None:
     manifest, holdings, *reports, _ = map(decode, contents, SCHEMAS)
     check_listing(manifest.listing, "a machine")
     (chosen,) = rank_candidates([Commit.create(1, 1, manifest)], {holdings.command})
-    check_listing(Merger(manifest, 1).merge([select_edits(holdings, chosen)]), "a machine")
+    with contextlib.suppress(ConfigurationError):  # which asks the user to choose a checkpoint
+        edits = select_edits(holdings, chosen, "a machine")
+        check_listing(Merger(manifest, 1).merge([edits]), "a machine")
     chooser = VersionChooser(len(reports), chosen, lambda _: None)
     for index, report in enumerate(reports):
         chooser.add(index, report)
