@@ -27,10 +27,13 @@ averaging = lasgd.attach(
     model, optimizer, samples=MAX_STEPS, batch_size=1, adapt_steps=False, config=config
 )
 latest_parts = []
+last_round = None
 for _ in averaging.batches(range(MAX_STEPS)):
     optimizer.step()
     time.sleep(0.1)
-    if not latest_parts and averaging.stats().rounds >= ROUNDS:
+    # Rounds go on during a slow first step, and those have nothing to average.
+    last_round = last_round or averaging.stats().rounds + ROUNDS
+    if not latest_parts and averaging.stats().rounds >= last_round:
         (latest,) = averaging.mean_weights().values()
         latest_parts = [part.mean().item() for part in latest.chunk(PARTS)]
         averaging.stop(final_average=True)

@@ -142,6 +142,8 @@ def test_the_command_in_the_message_of_a_survivor_that_gives_up_keeps_the_progre
         job.lose(0)
         assert job.wait_exit(1) == 1
         promoted = shlex.split(job.find(r"    lasgd (run .*--machines.*)", 1)[0])
+        # The short wait has served to give up, and may end before a newcomer has started.
+        promoted[promoted.index("--wait") + 1] = "120"
         own = ["--bind=127.0.0.1", "--port=0"]
         job.start_command(
             1, [sys.executable, "-m", "lasgd", "run", *own, *promoted[1:]], job.disk(1)
