@@ -58,9 +58,9 @@ def folder_histories(results: Mapping[str, Result]) -> str:
     violations = sum(len(run["violations"]) for run in blocks)
     detected = [run["first_seed"] is not None for run in runs if "first_seed" in run]
     return paragraph(
-        f"In {violations or 'none'} of {sum(run['histories'] for run in blocks):,} histories with",
-        f"{events['kill']:,} kills and {events['power loss']:,} power losses, a file was lost, a",
-        "start went back or a checkpoint was mixed.",
+        f"Of {sum(run['histories'] for run in blocks):,} histories with {events['kill']:,} kills",
+        f"and {events['power loss']:,} power losses, {violations or 'none'} lost a file, went back",
+        "at a start or mixed two checkpoints.",
         f"The same test detects {sum(detected)} of {len(detected)} planted faults.",
     )
 
