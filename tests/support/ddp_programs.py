@@ -765,6 +765,7 @@ def end_simulated_iteration(timer, kind, end_iteration=IterationTimer.end_iterat
     wait_s = link_cost().duration_s(sum(sizes))
     simulated = {
         "exact": IterationTimes(STEP_S + wait_s, wait_s, "exact"),
+        "compressed": IterationTimes(STEP_S + wait_s / 7, wait_s / 7, "compressed"),
         "averaged": IterationTimes(STEP_S + AVERAGING_S, 0.0, "averaged"),
     }
     return [simulated.get(times.kind, times) for times in end_iteration(timer, kind)]

@@ -3,7 +3,8 @@
 usage: torchrun ... -m lasgd.ddp SCRIPT [ARGUMENTS]
        torchrun ... -m lasgd.ddp -m MODULE [ARGUMENTS]
 
-LASGD_DDP=exact or LASGD_DDP=averaging forces that mode. Otherwise lasgd chooses by measuring.
+LASGD_DDP=exact, compressed or averaging forces that mode. Otherwise lasgd chooses by measuring.
+LASGD_GRADIENT_BITS=4 or 8 sets the size of compressed gradients.
 LASGD_DDP=off leaves the program as it is.
 LASGD_DDP_TIMEOUT_S is the time after which a rank that does not respond ends the run. The default
 is the timeout of the program's process group.

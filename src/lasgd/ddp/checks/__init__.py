@@ -1,11 +1,11 @@
 """Finds what would give the program a wrong value, and corrects it or ends the averaging.
 
 lockstep        ranks that run ahead, are lost, or wait for each other in different collectives
-optimizers      optimizers that cannot be averaged, and learning rates that differ
+optimizers      optimizers that cannot be averaged
 norms           gradient norms that are larger than DDP's
 norm_decisions  ranks that would decide differently by such a norm
 unlike_data     ranks whose data has different distributions
-unaveraged      buffers that differ, and parameters that change without an optimizer
+unaveraged      hyperparameters, frozen weights, buffers and masks that come to differ
 shard_copies    copies of a shard that should be equal
 own_shards      the program's collectives of its shards, which `marks` and `shard_numbers` follow
 untraced_sums   sums that may come from shards by a way that those two cannot follow

@@ -16,8 +16,8 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Annotated, Literal, NamedTuple
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Annotated, Literal, NamedTuple, NoReturn
 
 import torch.distributed as dist
 from msgspec import Meta
@@ -25,7 +25,7 @@ from msgspec import Meta
 from lasgd.ddp.interception.program_calls import Call
 from lasgd.errors import PeerError
 from lasgd.network.messaging.messenger import KEEPALIVE_S, LinkStatus
-from lasgd.network.messaging.protocol import Count, Label, Seconds, decode, encode
+from lasgd.network.messaging.protocol import Amount, Count, Label, Seconds, decode, encode
 from lasgd.network.transport.peers import Peers
 from lasgd.system.output import report
 from lasgd.system.threads import TrainingThread
@@ -98,18 +98,19 @@ def groups_with(rank: int) -> list[str]:
     return [group_name(group) for group, ranks in members.items() if rank in ranks]
 
 
+def has_overtaken(own: Position, other: Position, groups: list[str]) -> bool:
+    """Returns whether a rank has gone on training past a collective that the other has called."""
+    is_behind = any(own.count(group) < other.count(group) for group in groups)
+    return own.epoch == other.epoch and is_behind and own.points > other.points
+
+
 def find_conflict(positions: dict[int, Position], groups: list[str]) -> str:
     """Describes how two ranks that share the `groups` differ in their order, or returns ""."""
-    (rank, own), (other_rank, other) = sorted(positions.items(), key=lambda item: item[1].points)
+    (rank, own), (other_rank, other) = sorted(positions.items())
     if own.epoch != other.epoch:
         return ""
     is_ahead = any(own.count(group) > other.count(group) for group in groups)
     is_behind = any(own.count(group) < other.count(group) for group in groups)
-    if is_ahead and own.points < other.points:
-        return (
-            f"rank {rank} waits in a collective that rank {other_rank} has not called, while rank "
-            f"{other_rank} continues to train"
-        )
     if is_ahead and is_behind:
         return f"ranks {rank} and {other_rank} wait for each other in different process groups"
     for group in own.groups.keys() & other.groups.keys() & set(groups):
@@ -120,8 +121,8 @@ def find_conflict(positions: dict[int, Position], groups: list[str]) -> str:
     return ""
 
 
-LEAD = 6
-"""The number of passes by which a rank may be ahead of the slowest one."""
+MAX_LEAD = 6
+"""The most passes by which a rank may be ahead of the slowest one (choice/lead.py)."""
 TICK_S = 0.25
 CONFIRM_S = 5.0
 """How long a rank must stall before it sends its position, or appear frozen before the run fails.
@@ -134,7 +135,7 @@ GRACE_S = 20.0
 REMEDY = (
     "Under averaging, gradients, training losses and a moving average of the weights differ "
     "slightly between ranks. So does a validation that runs in every step. All-reduce such a value "
-    "before a decision depends on it, or set LASGD_DDP=exact"
+    "before a decision depends on it, or set LASGD_DDP=compressed, which gives all ranks one model"
 )
 _ACTIONS = {"pass": "continues to train", "wrapper": "creates a new wrapper", "end": "has ended"}
 
@@ -147,7 +148,7 @@ Projection = tuple[Count, Count, Annotated[str, Meta(pattern="^[0-9a-f]{1004}$")
 """A pass, a number of parameters, and the projection of their gradients in bfloat16 (norms.py)."""
 
 
-Kind = Literal["exact", "averaged", "switch"]
+Kind = Literal["exact", "compressed", "averaged", "switch"]
 
 
 class Overheads(NamedTuple):
@@ -183,8 +184,6 @@ class Status(NamedTuple):
     event: Literal["pass", "wrapper", "end", "failure", "stall"]
     problem: str = ""
     """Why averaging cannot continue, or why the program has ended, or the message of a failure."""
-    rates: Sequence[float] = ()
-    """The sum of the learning rates of each averaged optimizer."""
     steps: Count = 0
     """The total steps of the averaged optimizers since averaging began."""
     has_changed: bool = False
@@ -192,7 +191,12 @@ class Status(NamedTuple):
     resumed: Resumed | None = None
     times: Sequence[IterationTimes] = ()
     signs: Sequence[Signs] = ()
-    buffers: Sequence[Checksums] = ()
+    hyperparameters: Mapping[str, float] = {}
+    """The sum of each over the averaged optimizers."""
+    checksums: Sequence[Checksums] = ()
+    has_mask: bool = False
+    wait_ratio: Amount = 0.0
+    """The wait for statuses at the previous pass, as a multiple of the time since."""
     is_link_faster: bool = False
     collectives: Count = 0
     """The program's collectives on the default process group since averaging last began."""
@@ -247,6 +251,15 @@ class Lockstep:
         self._silent: set[int] = set()
         self._ended: set[int] = set()
         self._reported = ""  # a problem of a rank that leads no node, which rank 0 passes on
+        self._mismatches = 0  # the passes in a row at which the counts of collectives have differed
+        self._is_ending = False
+        self._waited_s = self._compared_s = 0.0  # the duration and the end of the latest wait
+        self.has_paused = False
+        """Whether this rank has paused since its latest point. It may then be about to call a
+        collective in which a slower rank waits, as when all save on a signal."""
+        self.is_awaited = False
+        """Whether a slower rank does so, and therefore will not reach that pause."""
+        self.on_failure: list[Callable[[], None]] = []
         self.failure = ""
         self._has_raised = False
         self._thread = threading.Thread(target=self._watch, name="lasgd-watchdog", daemon=True)
@@ -270,6 +283,10 @@ class Lockstep:
     def send(self, status: Status) -> None:
         """Announces that this rank has reached its next point. It does not block."""
         with self._changed:
+            self._is_ending = status.event == "end"
+            self.has_paused = self.is_awaited = False
+            ratio = self._waited_s / max(1e-6, time.perf_counter() - self._compared_s)
+            status = status._replace(wait_ratio=round(ratio, 3))
             if status.event != "end":
                 # The program may have changed it.
                 self.wait_timeout_s = group_timeout_s(dist.group.WORLD)
@@ -314,17 +331,19 @@ class Lockstep:
         it also returns when a rank has exited or takes that long for one status.
         """
         compared = []
+        begin_s = time.perf_counter()
         with self._changed:
             while self._pending > lead and not self.failure:
                 self._changed.wait_for(
-                    lambda: all(self._queues.values()) or self.failure or self._lost(),
+                    lambda: self._has_all() or self.failure or self._lost(),
                     timeout_s or self.wait_timeout_s,
                 )
-                if all(self._queues.values()):
+                if self._has_all():
                     statuses = {rank: queue.popleft() for rank, queue in self._queues.items()}
                     compared.append(statuses)
                     self._pending -= 1
                     self._fail(find_disagreement(statuses, self._passes))
+                    self._fail(self._find_mismatch(statuses))
                     self._passes += statuses[0].event == "pass"
                 elif timeout_s is None:
                     self._fail(self._lost() or self._late())
@@ -332,9 +351,46 @@ class Lockstep:
                     break
             # At the end, a failure that the program has seen already is not repeated.
             if self.failure and not (self._has_raised and timeout_s):
-                self._has_raised = True
-                raise PeerError(self.failure)
+                self.raise_failure(self.failure)
+        self._compared_s = time.perf_counter()
+        self._waited_s = self._compared_s - begin_s
         return compared
+
+    def _has_all(self) -> bool:
+        """Returns whether every node's next status has arrived."""
+        queues = self._queues.values()
+        has_ended = any(each and each[0].event == "end" and not each[0].problem for each in queues)
+        if self._is_ending and has_ended:
+            # Ranks that end on a signal may be a lead apart. One that trains on fails at its pass.
+            self._pending = 1
+            for queue in queues:
+                while queue and queue[0].event == "pass":
+                    queue.popleft()
+        return all(queues)
+
+    def _find_mismatch(self, statuses: Mapping[int, Status]) -> str:
+        """Describes counts of collectives that differ for longer than a lead, or returns ""."""
+        first = statuses[0].collectives
+        rank = next((rank for rank, each in statuses.items() if each.collectives != first), None)
+        is_pass = statuses[0].event == "pass"
+        self._mismatches = 0 if rank is None else self._mismatches + is_pass
+        if rank is None or self._mismatches <= (MAX_LEAD if is_pass else 0):
+            return ""
+        return (
+            f"after {self._passes} backward passes, the program has called {first:,} collectives "
+            f"on rank 0, but {statuses[rank].collectives:,} on rank {rank}, so they no longer "
+            f"match. {REMEDY}"
+        )
+
+    def raise_failure(self, problem: str) -> NoReturn:
+        """Ends the run on all ranks, and raises PeerError with the first problem that is known."""
+        with self._changed:
+            links = self._peers.links()
+            lost = [rank for rank, link in links.items() if link.has_exited]
+            killed = [rank for rank in lost if rank not in self._ended]
+            self._fail(_describe_lost(killed[0]) if killed else problem)
+            self._has_raised = True
+            raise PeerError(self.failure) from None
 
     def close(self) -> None:
         """Disconnects, and reports any lost rank, which may be why the program has failed."""
@@ -353,16 +409,14 @@ class Lockstep:
         if problem and not self.failure:
             self.failure = problem
             self._publish(Status("failure", problem))
-            self._peers.abort()
+            for abort in (self._peers.abort, *self.on_failure):
+                abort()
 
     def _lost(self) -> str:
         for rank, link in self._peers.links().items():
             is_awaited = self._pending and rank in self._queues and not self._queues[rank]
             if is_awaited and link.has_exited:
-                return (
-                    f"rank {rank} was killed or has crashed. As under DDP, the run needs all "
-                    "ranks. See the log of that rank, and resume from the program's checkpoint"
-                )
+                return _describe_lost(rank)
         return ""
 
     def _late(self) -> str:
@@ -453,10 +507,26 @@ class Lockstep:
         for rank, position in list(self._stalled.items()):
             if rank == own_rank:
                 continue
-            if conflict := find_conflict({own_rank: own, rank: position}, groups_with(rank)):
+            groups = groups_with(rank)
+            conflict = find_conflict({own_rank: own, rank: position}, groups)
+            if has_overtaken(own, position, groups):
+                self.is_awaited = self.has_paused
+                if not self.has_paused:
+                    conflict = (
+                        f"rank {rank} waits in a collective that rank {own_rank} has not called, "
+                        f"while rank {own_rank} continues to train"
+                    )
+            if conflict:
                 self._fail(f"after {self._passes} backward passes, {conflict}. {REMEDY}")
-            if own.points > position.points + 2 * LEAD:  # that rank has long moved on
+            if own.points > position.points + 2 * MAX_LEAD:  # that rank has long moved on
                 del self._stalled[rank]
+
+
+def _describe_lost(rank: int) -> str:
+    return (
+        f"rank {rank} was killed or has crashed. As under DDP, the run needs all ranks. See the "
+        "log of that rank, and resume from the program's checkpoint"
+    )
 
 
 def find_disagreement(statuses: dict[int, Status], passes: int) -> str:
@@ -472,12 +542,6 @@ def find_disagreement(statuses: dict[int, Status], passes: int) -> str:
                 f"{_ACTIONS[status.event]}. If neither has failed or was interrupted, they have "
                 f"decided differently. {REMEDY}"
             )
-        if first.event == "pass" and first.collectives != status.collectives:
-            return (
-                f"after {passes} backward passes, the program has called {first.collectives:,} "
-                f"collectives on rank 0, but {status.collectives:,} on rank {rank}, so they no "
-                f"longer match. {REMEDY}"
-            )
         if first.resumed and status.resumed and _differ(first.resumed, status.resumed):
             return (
                 f"the ranks have resumed from different checkpoints: rank 0 begins "
@@ -491,7 +555,7 @@ def find_disagreement(statuses: dict[int, Status], passes: int) -> str:
 def _differ(first: Resumed, other: Resumed) -> bool:
     # Checkpoints of the same moment may differ by skipped steps, and then in their rates too.
     if first.steps or other.steps:
-        return abs(first.steps - other.steps) > LEAD or first.has_state != other.has_state
+        return abs(first.steps - other.steps) > MAX_LEAD or first.has_state != other.has_state
     return first.has_state != other.has_state or not math.isclose(first.lr, other.lr, rel_tol=1e-6)
 
 

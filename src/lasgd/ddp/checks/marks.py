@@ -10,16 +10,22 @@ with anything, as in `torch.stack([loss, norm**2])`. Collectives send them (own_
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Protocol
 
 import torch
 from torch import Tensor
+from torch.jit._builtins import _find_builtin, _register_builtin
 from torch.overrides import get_default_nowrap_functions
+from torch.utils._device import _device_constructors
 from torch.utils._pytree import tree_leaves, tree_map
+
+from lasgd.ddp.checks.shard_numbers import Number, own_value, plain_number
+from lasgd.ddp.interception.attributes import replace
 
 MAX_STATISTIC_ELEMENTS = 4096
 
@@ -39,6 +45,8 @@ MEMORY = {"data_ptr", "untyped_storage", "storage", "__dlpack__"}
 """Other libraries read a tensor through these, as safetensors does."""
 SIZES = {"numel", "nelement", "shape", "size"}
 IN_PLACE = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ipow__"}
+ARITHMETIC = re.compile("[ri]?(add|sub|mul|div|truediv|pow)|fill|setitem|(new_)?full(_like)?")
+"""These take the value of a marked number. Others, such as `view`, take it as a size."""
 SAVED_MARK = "lasgd_plain_value"
 
 
@@ -49,12 +57,8 @@ class Owner(Protocol):
         """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
         ...
 
-    def add_number(self, function: str, tensor: Marked, result: Any) -> None:
-        """Receives the Python numbers that a function has taken from a tensor."""
-        ...
-
-    def replace_number(self, number: float) -> float:
-        """Returns the plain program's value of an operand, such as a shard's size."""
+    def mark_result(self, function: str, tensor: Marked, result: Any) -> Any:
+        """Returns the numbers that a function has taken from a tensor, marked if possible."""
         ...
 
     def prepare_functional(self, name: str, arguments: Sequence[Any]) -> Sequence[Any]:
@@ -107,6 +111,43 @@ def restore_saved_marks() -> None:
     setattr(Tensor, SAVED_MARK, property(fset=mark))
 
 
+@functools.cache
+def follow_numbers() -> None:
+    """Marks every tensor that is computed or created from a marked number from now on."""
+    setattr(Number, "__torch_function__", classmethod(_call_with_number))  # noqa: B010
+    # PyTorch recognizes its constructors by identity, in tables that it fills at their first use.
+    _device_constructors()
+    for owner, name in ((torch, "tensor"), (torch, "as_tensor"), (Tensor, "new_tensor")):
+        symbol = _find_builtin(getattr(owner, name))
+        replace(owner, name, _constructing)
+        if symbol:
+            _register_builtin(getattr(owner, name), symbol)
+
+
+def _constructing(original: Callable) -> Callable:
+    @functools.wraps(original)
+    def construct(*args: Any, **kwargs: Any) -> Tensor:
+        result = original(*args, **kwargs)
+        if torch.compiler.is_compiling() or not Number.is_in_use:
+            return result
+        if result.numel() <= MAX_STATISTIC_ELEMENTS and _has_number((args, kwargs)):
+            args, kwargs = tree_map(plain_number, (args, kwargs))
+            mark(result, unmarked(original(*args, **kwargs)).detach().to(result.dtype))
+        return result
+
+    return construct
+
+
+def _has_number(arguments: Any) -> bool:
+    return any(isinstance(each, Number) for each in tree_leaves(arguments))
+
+
+def _call_with_number(
+    _: type, function: Any, types: Any, args: Any = (), kwargs: Any = None
+) -> Any:
+    return _call(function, types, args, kwargs or {})
+
+
 def marked_view(tensor: Any) -> Any:
     """Returns a marked view of a plain tensor, and anything else as it is."""
     if type(tensor) is not Tensor or torch.compiler.is_compiling():
@@ -148,7 +189,9 @@ def _call(function: Any, types: Any, args: Any, kwargs: Any) -> Any:
     module = getattr(function, "__module__", None) or ""
     if module.endswith("_c10d_functional"):
         args = Marked.owner.prepare_functional(name, args)
-    if module.endswith("_c10d_functional") or len(types) > 1:  # another class has its own rules
+    # Another class has its own rules.
+    has_other_class = any(not issubclass(each, Marked | Number) for each in types)
+    if module.endswith("_c10d_functional") or has_other_class:
         args, kwargs = tree_map(_unmarked_leaf, (args, kwargs))
         return function(*args, **kwargs)
 
@@ -156,16 +199,28 @@ def _call(function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         is_collective = module.startswith("torch.distributed")
         is_attribute = function in get_default_nowrap_functions() or name == "__set__"
         gives_number = name in NUMBERS or name in MEMORY or name in SIZES
-        if not (is_collective or is_attribute or gives_number or name.startswith("new_")):
+        is_new = name.startswith("new_") and not _has_number(args[2:])
+        if not (is_collective or is_attribute or gives_number or is_new):
             return _call_and_mark(function, name, args, kwargs)
-        result = function(*args, **kwargs)
-        if gives_number:
-            Marked.owner.add_number(name, args[0], result)
-        return result
+        result = _call_unmarked(function, args, kwargs)
+        return Marked.owner.mark_result(name, args[0], result) if gives_number else result
+
+
+def _call_unmarked(function: Any, args: Any, kwargs: Any) -> Any:
+    """Calls a function without the marks of numbers, which would dispatch it here again."""
+    if Number.is_in_use:
+        args, kwargs = tree_map(_own_numbers, (args, kwargs))
+    return function(*args, **kwargs)
+
+
+def _own_numbers(leaf: Any) -> Any:
+    if isinstance(leaf, slice):
+        return slice(*map(own_value, (leaf.start, leaf.stop, leaf.step)))
+    return torch.Size(map(own_value, leaf)) if isinstance(leaf, torch.Size) else own_value(leaf)
 
 
 def _unmarked_leaf(leaf: Any) -> Any:
-    return unmarked(leaf) if isinstance(leaf, Marked) else leaf
+    return unmarked(leaf) if isinstance(leaf, Marked) else _own_numbers(leaf)
 
 
 def _call_and_mark(function: Any, name: str, args: Any, kwargs: Any) -> Any:
@@ -179,9 +234,13 @@ def _call_and_mark(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     shards = [each for each in sources if each.plain_value is None]
 
     plain_values = []
-    if sources and not shards:
-        plain_values = _repeat(function, args, kwargs, is_in_place)
-    result = function(*args, **kwargs)
+    is_arithmetic = bool(ARITHMETIC.fullmatch(operation))
+    # The operand comes last. An index or a size that precedes it must keep its own value.
+    has_number = is_arithmetic and _has_number((args[-1:], kwargs))
+    if (sources or has_number) and not shards:
+        plain = (*args[:-1], *tree_map(plain_number, args[-1:])), tree_map(plain_number, kwargs)
+        plain_values = _repeat(function, *(plain if has_number else (args, kwargs)), is_in_place)
+    result = _call_unmarked(function, args, kwargs)
     if not (shards or plain_values):  # such as activations that a statistic has scaled
         return result
     outputs = [each for each in tree_leaves(result) if isinstance(each, Tensor)] or written
@@ -200,9 +259,8 @@ def _repeat(function: Any, args: Any, kwargs: Any, is_in_place: bool) -> list[Te
     tensors = [each for each in tree_leaves((args, kwargs)) if isinstance(each, Tensor)]
     # Repeating these would draw further random numbers, or have other effects.
     has_effects = re.search("rand|normal|uniform|bernoulli|backward|grad|hook", function.__name__)
-    if has_effects or max(each.numel() for each in tensors) > MAX_STATISTIC_ELEMENTS:
+    if has_effects or any(each.numel() > MAX_STATISTIC_ELEMENTS for each in tensors):
         return []
-    is_scaling = any(word in function.__name__ for word in ("mul", "div"))
 
     def substitute(leaf: Any) -> Any:
         if isinstance(leaf, Tensor):
@@ -211,8 +269,7 @@ def _repeat(function: Any, args: Any, kwargs: Any, is_in_place: bool) -> list[Te
             # A view must share its plain value too, so that a write through it reaches the base.
             is_kept = plain_value is not None or not (is_in_place or "out" in kwargs)
             return values.detach() if is_kept else values.clone()
-        is_factor = is_scaling and type(leaf) in (int, float)
-        return Marked.owner.replace_number(leaf) if is_factor else leaf
+        return _own_numbers(leaf)
 
     args, kwargs = tree_map(substitute, (args, kwargs))
     result = function(*args, **kwargs)

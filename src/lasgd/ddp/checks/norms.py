@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from lasgd.ddp.checks.lockstep import LEAD, Projection, Status
+from lasgd.ddp.checks.lockstep import MAX_LEAD, Projection, Status
 from lasgd.ddp.interception.attributes import replace
 from lasgd.system.devices import HostCopy, to_device
 from lasgd.system.torch_distributed import local_tensor
@@ -100,7 +100,7 @@ class NormRatios:
             if len(by_rank) == len(self._leaders):
                 self._add_ratio(parameters, np.array([by_rank[rank] for rank in self._leaders]))
             # A node may have taken no norm at that pass.
-            if len(by_rank) == len(self._leaders) or passes < self._passes - 4 * LEAD:
+            if len(by_rank) == len(self._leaders) or passes < self._passes - 4 * MAX_LEAD:
                 del self._received[passes, parameters]
 
     def _add_ratio(self, parameters: int, projections: np.ndarray) -> None:
@@ -166,6 +166,8 @@ def scale_returned_norms(adjust: Callable[[Tensor, int, Sequence[Tensor]], float
 # Decisions that lasgd cannot adjust
 
 
+MAX_PASSES_PER_STEP = 256
+"""With more passes per optimizer step, the program probably updates its weights by hand."""
 WINDOW_STEPS = 20
 MIN_SKIPS = 3
 """Fewer skips in a window may be those of bad batches."""
@@ -174,7 +176,7 @@ FIRST_PAUSE_STEPS = 256
 
 SKIPS_MORE = (
     "the ranks keep skipping optimizer steps, or making backward passes without their optimizer "
-    "step, which may need exact gradients. If a norm decides that, use the result of "
+    "step, which may need the mean gradient. If a norm decides that, use the result of "
     "clip_grad_norm_ to average"
 )
 
@@ -183,7 +185,8 @@ class SkipWatch:
     """Notices that a program skips more optimizer steps while it is averaged than in exact steps.
 
     Such a program decides by a norm that it sums itself. It then gets exact steps, which also show
-    how many it would skip anyway. A skip is a step that has not come after the usual passes.
+    how many it would skip anyway. A skip is a step that has not come after the usual passes, and
+    whose gradients were discarded.
     """
 
     def __init__(self, has_overflowed: Callable[[], bool]):
@@ -191,6 +194,7 @@ class SkipWatch:
         self._has_overflowed = has_overflowed
         self._intervals = deque[int](maxlen=WINDOW_STEPS)
         self._passes = 0  # since the latest step
+        self._were_kept: list[Tensor | bool] = []  # the gradients, at each backward pass since then
         self._skips = deque[bool](maxlen=WINDOW_STEPS)  # while averaging
         self._usual = 0  # the passes per step
         self._excess = 0  # the skips in the window that has ended the averaging
@@ -203,11 +207,18 @@ class SkipWatch:
         """Why the program needs exact steps, or ""."""
         return SKIPS_MORE if self._pause_steps > 0 and self._is_excess(self._excess) else ""
 
+    def add_backward(self, earlier: Tensor | None) -> None:
+        """Notes what a backward pass finds of an `earlier` gradient, synchronized or not."""
+        if 0 < self._passes <= MAX_PASSES_PER_STEP:
+            is_kept = earlier is not None and (earlier.is_sparse or local_tensor(earlier).any())
+            self._were_kept.append(is_kept)
+
     def add_pass(self, is_averaging: bool) -> None:
-        """Counts a backward pass."""
-        is_overdue = self._usual and self._passes and self._passes % self._usual == 0
-        if is_overdue and not self._has_overflowed():
-            self._count(is_averaging, is_skipped=True)
+        """Counts a synchronized backward pass. Only an overdue step synchronizes a GPU."""
+        if self._usual and self._passes and self._passes % self._usual == 0:
+            if not all(self._were_kept) and not self._has_overflowed():
+                self._count(is_averaging, is_skipped=True)
+            self._were_kept.clear()
         self._passes += 1
 
     def add_step(self, is_averaging: bool) -> None:
@@ -216,6 +227,7 @@ class SkipWatch:
             return
         self._intervals.append(self._passes)
         self._passes = 0
+        self._were_kept.clear()
         if not self.problem:  # otherwise exact steps must be judged by the same number
             self._usual = statistics.mode(self._intervals)
         self._count(is_averaging, is_skipped=False)

@@ -6,9 +6,7 @@ A DDP wrapper is never given the optimizers, so they are searched among all obje
 from __future__ import annotations
 
 import itertools
-import math
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -29,17 +27,12 @@ from lasgd.averaging.optimizer.step_hooks import (
     wrap_closure,
 )
 from lasgd.averaging.update_rule import families
-from lasgd.ddp.checks.lockstep import LEAD, CallLog, Resumed, Status
-from lasgd.ddp.checks.norms import SkipWatch
-from lasgd.ddp.checks.unaveraged import ChangeWatch
+from lasgd.ddp.checks.lockstep import MAX_LEAD, CallLog, Resumed, Status
+from lasgd.ddp.checks.norms import MAX_PASSES_PER_STEP, SkipWatch
 from lasgd.errors import ConfigurationError
 from lasgd.system.torch_distributed import count_collectives
 
-MAX_PASSES_PER_STEP = 256
-"""With more passes per optimizer step, the program probably updates its weights by hand."""
-
 NO_OPTIMIZER = "no torch.optim.Optimizer updates the model's parameters"
-BY_HAND = "some parameters keep changing, although no torch.optim.Optimizer updates them"
 MASTER_COPIES = (
     "the optimizer may update master copies, since it has other tensors in place of some of the "
     "model's parameters. Freeze those that are not trained before you wrap the model"
@@ -55,6 +48,8 @@ class Check(NamedTuple):
     has_scaler: bool
     families: str
     family_error: str
+    needs_exact: bool = False
+    """Whether compressed gradients do not suit the program either."""
     parameters: int = 0
     """A checksum of the positions of the parameters that the optimizers update."""
 
@@ -91,7 +86,6 @@ class OptimizerWatch:
         self._on_step = on_step
         self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
         self._orders = itertools.count(1)
-        self._rates = StepRates()
         self._collectives = CollectiveWatch(lambda: self.is_averaging or self.has_shards, calls)
         self._steps = 0  # of the averaged optimizers
         self._scalers: list[torch.GradScaler] = []
@@ -99,13 +93,8 @@ class OptimizerWatch:
         self._stepped_pass = 0
         self._has_changed = False
         self._has_changed_after_pass = False
-        self._have_rates_differed = False
         self._resumed: Resumed | None = None
-        self._unstepped: list[Tensor] = []
-        self._watch = ChangeWatch(lambda: self._unstepped, ())
-        self._changes = deque[set[int]](maxlen=3)
-        self._updated_by_hand: set[Tensor] = set()
-        # These global hooks enclose the averager's hooks, which change the learning rate too.
+        # These global hooks enclose the averager's hooks.
         uncompiled: Any = torch.compiler.disable
         self._hooks = (
             register_optimizer_step_pre_hook(uncompiled(self._before_step)),
@@ -135,6 +124,10 @@ class OptimizerWatch:
         if is_only_wrapper:
             self._skips.add_pass(self.is_averaging)
 
+    def add_backward(self, witness: Tensor) -> None:
+        """Notes that a backward pass begins, which has not reached the parameter `witness` yet."""
+        self._skips.add_backward(witness.grad)
+
     def _has_overflowed(self) -> bool:
         # An overflow resets the count of good steps. Reading it synchronizes a GPU.
         return any(each.state_dict().get("_growth_tracker") == 0 for each in self._scalers)
@@ -159,7 +152,6 @@ class OptimizerWatch:
             self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
         self._stepped_pass = self.passes
         record.first_pass = record.first_pass or self.passes
-        self._rates.before_step(optimizer)
         self.is_in_step = self.is_stepping = True
         args, kwargs = wrap_closure(args, kwargs, self._run_closure)
         return self._collectives.before_step(optimizer, args, kwargs) or (args, kwargs)
@@ -186,7 +178,6 @@ class OptimizerWatch:
         if record.is_wrapped:
             self.is_in_step = self.is_stepping = False
             self._skips.add_step(self.is_averaging)
-            self._rates.after_step()
             self._collectives.after_step(optimizer)
             self._steps += optimizer in self.averaged
             record.steps += 1
@@ -203,48 +194,18 @@ class OptimizerWatch:
 
     def pop_status(self) -> Status:
         """Returns the status of a pass, with what has happened since the previous one."""
-        problem = ""
-        if self.is_averaging:
-            if self._unstepped:
-                self._watch_unstepped()
-            problem = self._find_problem(self.averaged)
-        rates = list(map(total_lr, self.averaged))
-        status = Status("pass", problem, rates, self._steps, self._has_changed, self._resumed)
+        problem = self._find_problem(self.averaged) if self.is_averaging else ""
+        status = Status("pass", problem, self._steps, self._has_changed, self._resumed)
         # This pass may also be that of a closure.
         is_synchronized = self._has_changed_after_pass or (self._has_changed and self.is_stepping)
         self._has_changed = self._has_changed_after_pass = False
         self._resumed = None
         return status._replace(is_change_synchronized=is_synchronized)
 
-    def _watch_unstepped(self) -> None:
-        for changed in self._watch.add_pass():
-            # The first sample has all tensors, and a single change may be a load.
-            self._changes.append({index for index, _ in changed})
-            if len(self._changes) == self._changes.maxlen:
-                recurring = set.intersection(*self._changes)
-                self._updated_by_hand.update(self._unstepped[index] for index in recurring)
-
     def _find_problem(self, optimizers: Sequence[Optimizer]) -> str:
         if self.passes - self._stepped_pass > MAX_PASSES_PER_STEP:
             return f"no optimizer has stepped in {MAX_PASSES_PER_STEP} backward passes"
-        if self._updated_by_hand and self._updated_by_hand - set(optimizer_parameters(optimizers)):
-            return BY_HAND
         return self._skips.problem or self._collectives.find(optimizers)
-
-    def follow_rates(self, statuses: Mapping[int, Status]) -> bool:
-        """Makes all ranks use rank 0's rates once they differ. Returns whether that begins now."""
-        first = statuses[0].rates
-        # Machines may round a schedule differently.
-        are_equal = all(
-            math.isclose(own, expected, rel_tol=1e-6, abs_tol=1e-15)
-            for status in statuses.values()
-            for own, expected in zip(status.rates, first, strict=False)
-        )
-        begins = not are_equal and not self._have_rates_differed
-        self._have_rates_differed |= begins
-        if self._have_rates_differed:
-            self._rates.shared.update(zip(self.averaged, first, strict=False))
-        return begins
 
     def check(self, is_forced: bool) -> tuple[list[Optimizer], Check]:
         """Returns the optimizers of the wrappers, and whether they can be averaged."""
@@ -268,7 +229,10 @@ class OptimizerWatch:
             obstacle = obstacle or _find_unknown(found)
         scalers = [each for each in instances if isinstance(each, torch.GradScaler)]
         self._scalers = [each for each in scalers if getattr(each, "_enabled", False)]
-        return found, Check(obstacle, must_wait, bool(self._scalers), named, family_error)
+        # It estimates the curvature from differences of gradients, which rounding would drown.
+        has_lbfgs = any(isinstance(each, torch.optim.LBFGS) for each in found)
+        has_scaler = bool(self._scalers)
+        return found, Check(obstacle, must_wait, has_scaler, named, family_error, has_lbfgs)
 
     def _record(self, optimizer: Optimizer) -> _Record:
         return self._records.setdefault(optimizer, _Record())
@@ -283,32 +247,20 @@ class OptimizerWatch:
                 current.append(optimizer)
         return current
 
-    def unshare_rates(self) -> None:
-        """Lets each optimizer step with its own learning rate, until `follow_rates` is called."""
-        self._rates.shared.clear()
-
     def release(self) -> None:
         """Drops the references to the optimizers and parameters of a training that has ended."""
         self.averaged = []
-        self._unstepped = []
-        self._updated_by_hand.clear()
-        self.unshare_rates()
 
     def begin_averaging(self, optimizers: list[Optimizer]) -> None:
         """Notes that these optimizers are averaged from now on."""
         self.averaged = optimizers
         self.is_averaging = True
-        self.unshare_rates()
         self._steps = 0
         self._has_changed = self._has_changed_after_pass = False
         for optimizer in optimizers:
             record = self._record(optimizer)
             record.structure = _read_structure(optimizer)
             record.is_wrapped = True
-        stepped = set(optimizer_parameters(optimizers))
-        self._unstepped = [each for each in self._parameters() if each not in stepped]
-        self._watch = ChangeWatch(lambda: self._unstepped, ())
-        self._changes.clear()
 
     def find_current(self, parameters: Sequence[Tensor]) -> dict[str, Optimizer]:
         """Returns the optimizers that update any of the `parameters` now, each under a label.
@@ -335,36 +287,6 @@ class _Record:
     steps: int = 0
     first_pass: int = 0  # the passes before its first step, or 0
     stepped_pass: int = 0  # and before its latest step
-
-
-class StepRates:
-    """Changes learning rates only within `step`, so schedulers and checkpoints are unaffected."""
-
-    def __init__(self) -> None:
-        self.shared = weakref.WeakKeyDictionary[Optimizer, float]()
-        """The `total_lr` with which an optimizer steps in place of its own."""
-        self._rates: list[tuple[dict[str, Any], Any]] = []
-        self._optimizer: weakref.ref[Optimizer] | None = None
-
-    def before_step(self, optimizer: Optimizer) -> None:
-        """Replaces the learning rates, if the optimizer follows rank 0."""
-        if self._optimizer and self._optimizer() is optimizer:  # `super().step` runs the hooks too
-            return
-        self._optimizer = weakref.ref(optimizer)
-        factor = 1.0
-        if optimizer in self.shared and (own := total_lr(optimizer)):
-            factor = self.shared[optimizer] / own
-        for group in optimizer.param_groups:
-            if factor != 1 and group.get("lr") is not None:
-                self._rates.append((group, group["lr"]))
-                group["lr"] = group["lr"] * factor
-
-    def after_step(self) -> None:
-        """Restores the program's learning rates."""
-        self._optimizer = None
-        while self._rates:
-            group, rate = self._rates.pop()
-            group["lr"] = rate
 
 
 class CollectiveWatch:
@@ -451,7 +373,7 @@ def agree(checks: Sequence[Check]) -> Check:
 def find_skipped(statuses: Mapping[int, Status]) -> str:
     """Describes ranks that have skipped more than a few optimizer steps, or returns ""."""
     steps = [status.steps for status in statuses.values()]
-    if max(steps) - min(steps) > LEAD:
+    if max(steps) - min(steps) > MAX_LEAD:
         return "some ranks keep skipping optimizer steps. All-reduce the condition for skipping"
     return ""
 

@@ -20,14 +20,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch._functorch import config as functorch_config
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.weak import WeakIdKeyDictionary
 
 from lasgd.averaging.compression.codecs import tile_size
 from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.lockstep import ranks_of
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
-from lasgd.ddp.checks.shard_numbers import ShardNumbers
+from lasgd.ddp.checks.shard_numbers import Number, mark_number
 from lasgd.ddp.checks.untraced_sums import UntracedSums
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.attributes import replace
@@ -45,13 +45,12 @@ REMEDY = (
     "parameter's device_mesh or full_tensor(), or set LASGD_DDP=off"
 )
 UNTRACED_SUM = (
-    "the program has read numbers from its shards before a sum over all ranks, and only an exact "
-    "step can show whether that sum counts each machine"
+    "a sum of Python numbers that lasgd cannot trace, and that may count each machine. Keep the "
+    "numbers in tensors, or take them with item() instead of float() or NumPy"
 )
-SUSPECT_SUM = (
-    "the program has read numbers from its local shards, and has then summed values over all ranks "
-    "that lasgd cannot trace. If they come from the shards, that sum has counted each machine. "
-    "Keep the numbers in tensors, or set LASGD_DDP=off"
+UNTRACED_READING = (
+    "the program reads its local shards with float(), NumPy or compiled code, so only one model "
+    "lets lasgd check its sums. Use tensors or item() to average"
 )
 SUM_OVER_ROW = (
     "the program sums values of its data, such as a loss, over a parameter's device_mesh, which "
@@ -70,7 +69,7 @@ class OwnShards:
         self._column_group = column
         self._column = dist.get_process_group_ranks(column)
         self._shards = shards
-        self._numbers = ShardNumbers()
+        self._pickled: Tensor | None = None  # the floats in the object of the next collective
         self._sums = Counter[str]()  # the small sums so far, over the world and over the row
         self._untraced = UntracedSums()
         self._has_compiled_reading = False
@@ -79,10 +78,10 @@ class OwnShards:
         """The group of the parameters' `device_mesh`, which the program may take for all ranks."""
         self._compares_rows = True
         self._arrays: list[weakref.ref[Any]] = []  # of NumPy, which hold shards
-        Marked.owner = self
+        Marked.owner = Number.observer = self
+        marks.follow_numbers()
         marks.restore_saved_marks()
         program_calls.add_handler(self._on_call)
-        coordinator.last_check = self.check_iteration
         replace(dist.distributed_c10d, "_object_to_tensor", self._marking_objects)
         # This lint of custom operators makes a compiled function fail for any tensor subclass.
         replace(functorch_config, "check_custom_op_aliasing", lambda _: False)
@@ -92,93 +91,100 @@ class OwnShards:
         program_calls.remove_handler(self._on_call)
 
     def begin_forward(self) -> None:
-        """Ends the checks of an iteration, and in a training pass forgets the traced numbers."""
-        self.check_iteration()
+        """Begins an iteration."""
         self._untraced.begin_forward()
         if torch.is_grad_enabled():
-            self._numbers.clear()
             self._arrays.clear()
             if self._has_compiled_reading:  # which may run in any step, unnoticed
-                self._add_possible_reading()
-
-    def check_iteration(self) -> None:
-        """Raises ConfigurationError if a sum since the latest forward pass is suspect.
-
-        That cannot be known at the sum itself, because a program may reduce its loss first.
-        """
-        if self._untraced.is_suspect:
-            self._untraced.account()  # so that the end of the program does not repeat the error
-            raise ConfigurationError(f"rank {self._cluster.rank}: {SUSPECT_SUM}")
+                self.add_compiled_reading()
 
     def share(self, value: Any, power: float = 1.0) -> Any:
         """Returns this rank's share of a sum over its shard, or of that sum to the `power`."""
+        if value.is_floating_point() or value.is_complex():
+            return value * (self._row_size / self._shards) ** power
+        return self._share_count(value, self._coordinator.has_equal_replicas)
+
+    def _share_count(self, value: Any, is_equal: bool) -> Any:
         ranks = self._row_size
-        if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
-            return value * (ranks / self._shards) ** power
         # The copies of a shard round differently, so that their shares add up. While they differ,
         # all round up, because a single overflow must be counted.
         offset = self._shards - 1
-        if self._coordinator.has_equal_replicas:
+        if is_equal:
             offset = self._column.index(self._cluster.rank) * ranks % self._shards
         return (value * ranks + offset) // self._shards
 
-    def add_number(self, function: str, tensor: Marked, result: Any) -> None:
-        """Keeps the Python numbers that a function has taken from a tensor."""
+    def mark_result(self, function: str, tensor: Marked, result: Any) -> Any:
+        """Returns the numbers that a function has taken from a tensor, marked if possible."""
         plain_value = tensor.plain_value
+        # Optimizers keep asking for sizes, their kernels take addresses, and so does a compiler.
+        is_library = self._coordinator.is_in_step or torch.compiler.is_compiling()
         if function in marks.SIZES:
-            if plain_value is None and not self._coordinator.is_in_step:  # optimizers keep asking
-                self._numbers.add(function, tensor.numel(), self.share(tensor.numel()))
-        elif function in marks.MEMORY:
-            # An optimizer's kernels take addresses, and a compiler asks for the storage.
-            if not self._coordinator.is_in_step and not torch.compiler.is_compiling():
-                self._add_possible_reading()  # the memory may have been freed, or never allocated
-        elif plain_value is not None:
-            values = zip(tensor.flatten().tolist(), plain_value.flatten().tolist(), strict=True)
-            for number, plain_number in values:
-                self._numbers.add(function, number, plain_number)
-                if number != plain_number:
-                    self._untraced.add_reading(number, self._coordinator.has_equal_replicas)
-        else:
-            if isinstance(result, np.ndarray):
-                self._arrays.append(weakref.ref(result))
-            self._add_elements(marks.unmarked(tensor).detach())
+            return result if is_library or plain_value is not None else self._mark_size(result)
+        if function in marks.MEMORY:
+            if not is_library:
+                self._add_unknown_reading()  # the memory may have been freed, or never allocated
+            return result
+        if plain_value is not None and _are_equal(marks.unmarked(tensor).detach(), tensor):
+            return result
+        self._add_reading(marks.unmarked(tensor).detach())
+        if plain_value is not None and function in ("item", "tolist"):
+            return tree_map(mark_number, result, plain_value.tolist())
+        if isinstance(result, np.ndarray):
+            self._arrays.append(weakref.ref(result))
+        self.add_lost()
+        return result
+
+    def _mark_size(self, size: Any) -> Any:
+        if isinstance(size, int):
+            return mark_number(size, self._share_count(size, is_equal=True))
+        if not size:
+            return size
+        self._untraced.add_shape(size.numel())
+        return torch.Size([self._mark_size(size[0]), *size[1:]])
+
+    def add_marked(self, number: float) -> None:
+        """Implements `shard_numbers.Observer`."""
+        self._untraced.add_marked(number)
+
+    def add_lost(self) -> None:
+        """Notes that a value has left the shards without its mark."""
+        self._untraced.has_lost_mark = True
+        # What the first machine alone reads, as for a log, cannot be counted twice.
+        if self._cluster.rank != self._column[0]:
+            self._coordinator.obstacle = UNTRACED_READING
 
     def add_compiled_reading(self) -> None:
         """Notes that code which is being compiled takes local shards, with unknown values."""
         if not self._coordinator.is_in_step:
             self._has_compiled_reading = True
-            self._add_possible_reading()
+            self.add_lost()
+            self._add_unknown_reading()
 
-    def _add_possible_reading(self) -> None:
-        self._untraced.add_possible_reading(
-            self._cluster.rank, self._coordinator.has_equal_replicas
-        )
+    def _add_unknown_reading(self) -> None:
+        # The rank makes the machines' readings differ.
+        difference = 0 if self._coordinator.has_equal_replicas else 1 + self._cluster.rank
+        self._untraced.add_reading(0.0, 0.0, difference)
+        self._untraced.has_lost_mark = True
 
-    def _add_elements(self, values: Tensor) -> None:
-        """Keeps the sums that Python or NumPy is most likely to form of a shard's elements."""
-        totals = torch.zeros(3, dtype=torch.float64, device="cpu")
+    def _add_reading(self, values: Tensor) -> None:
+        total = squares = 0.0
         # A program may export a shard of gigabytes, which must not be copied whole.
         for part in values.flatten().split(tile_size(values)):
             exact = part.cpu().real.double()
-            totals += torch.stack([exact.sum(), exact.norm(1), exact.dot(exact)])
-        self._untraced.add_reading(totals[0].item(), self._coordinator.has_equal_replicas)
-        if values.is_floating_point() and values.dim():
-            for name, total in zip(("sum", "magnitudes", "squares"), totals, strict=True):
-                self._numbers.add(name, total.item(), self.share(total).item())
-
-    def replace_number(self, number: float) -> float:
-        """Returns the plain program's value of an operand, such as a shard's size."""
-        return self._numbers.replace_factor(number)
+            total += exact.sum().item()
+            squares += exact.dot(exact).item()
+        difference = 0 if self._coordinator.has_equal_replicas else total
+        self._untraced.add_reading(total, squares, difference)
 
     def _marking_objects(self, serialize: Any) -> Any:
         def serialize_and_mark(value: Any, *args: Any, **kwargs: Any) -> Any:
             content, size = serialize(value, *args, **kwargs)
             leaves = tree_leaves(value)
-            fractions = [each for each in leaves if type(each) is float and each % 1 > 0]
-            has_shards = any(isinstance(each, Marked) for each in leaves)
-            has_shards |= any(each is array() for each in leaves for array in self._arrays)
-            if has_shards or self._numbers.replace(fractions) != fractions:
+            has_shards = any(isinstance(each, Marked | Number) for each in leaves)
+            if has_shards or any(each is array() for each in leaves for array in self._arrays):
                 marks.mark(content)
+            floats = [each for each in leaves if type(each) is float]
+            self._pickled = torch.from_numpy(np.array(floats)) if floats else None
             return content, size
 
         return serialize_and_mark
@@ -187,21 +193,21 @@ class OwnShards:
         if call.group is self._column_group:  # which only lasgd uses
             return
         tensors = [each for each in tree_leaves(call.arguments) if isinstance(each, Tensor)]
+        pickled, self._pickled = self._pickled, None
         if self._coordinator.calls.spans_machines(call.group):
             is_sum = call.name in REDUCTIONS and _reduction_of(call) in ("SUM", "AVG")
             is_gathered = "gather" in call.name
             inputs = tree_leaves(call.arguments[1]) if is_gathered else tensors
             if is_sum or is_gathered:
-                self._mark_numbers(inputs)
-                self._compare_numbers(call, inputs)
-            elif call.name in REDUCTIONS:  # such as a maximum
-                self._untraced.account()
+                self._check_untraced(call, inputs[0] if pickled is None else pickled)
+            elif call.name in REDUCTIONS:  # a maximum is right for any values of shards
+                self._untraced.has_lost_mark = False
             for tensor in inputs:
                 if isinstance(tensor, Marked):
                     self._prepare(tensor, call.name, is_sum, call.group)
         elif call.group is self.mesh_group:
             if call.name in REDUCTIONS:
-                self._untraced.account()
+                self._untraced.has_lost_mark = False
                 if _reduction_of(call) == "SUM":
                     self._compare_rows(call, tensors[0])
         elif any(isinstance(each, Marked) for each in tensors):
@@ -240,7 +246,6 @@ class OwnShards:
 
     def _prepare(self, tensor: Marked, name: str, is_sum: bool, group: Any) -> None:
         """Changes a marked input so that the collective is right, or raises ConfigurationError."""
-        self._untraced.account()
         values = marks.unmarked(tensor).data
         if name not in REDUCTIONS:
             # A flag or a mean means the same for any shard, and so does one rank's own statistic.
@@ -255,49 +260,29 @@ class OwnShards:
             self._refuse("a sum that lasgd cannot trace")
         values.copy_(tensor.plain_value)
 
-    def _mark_numbers(self, tensors: Sequence[Tensor]) -> None:
-        """Gives tensors the plain values of the numbers that were taken from shards."""
-        for tensor in tensors if self._numbers else ():
-            values = marks.unmarked(tensor).detach()
-            plain_value = tensor.plain_value if isinstance(tensor, Marked) else values
-            if plain_value is None or not _may_hold_numbers(values):
-                continue
-            own = values.flatten().tolist()
-            replaced = values.new_tensor(self._numbers.replace(own)).view_as(values)
-            is_changed = (replaced != values) & (plain_value == values)
-            if is_changed.any():
-                marks.mark(tensor, replaced.where(is_changed, plain_value))
-
-    def _compare_numbers(self, call: Call, tensors: Sequence[Tensor]) -> None:
-        """Stops a sum of numbers from shards that `_mark_numbers` has not recognized."""
+    def _check_untraced(self, call: Call, tensor: Tensor) -> None:
+        """Stops a sum or a gather of numbers that may come from shards, although unmarked."""
         is_of_all = call.group.size() == dist.get_world_size()
         if not (is_of_all and self._coordinator.calls.is_counted()):
             return
         self._sums["numbers"] += 1
-        tensor = tensors[0]
         # The result of an earlier sum is equal on all machines, wherever it has come from.
         version = None if tensor.is_inference() else tensor._version
         is_result = version is not None and self._summed.get(tensor) == version
         self._summed[tensor] = version
-        if is_result or not (_may_hold_numbers(tensor) and tensor.is_floating_point()):
+        if is_result or not _may_hold_numbers(tensor):
             return
         place = self._untraced.find_place(hash_stack(), tensor)
-        own = self._untraced.select(place, tensor)
-        if own is None:
-            self._publish_doubt()
-            return
+        must_stop, own = self._untraced.select(place, tensor)
+        if must_stop:
+            self._refuse(UNTRACED_SUM)
 
         def compare(other: list[float] | None) -> None:
             if self._untraced.judge(place, own, other):
-                self._refuse(
-                    "a sum of Python numbers that lasgd cannot trace. Keep them in tensors"
-                )
-            self._publish_doubt()
+                self._refuse(UNTRACED_SUM)
 
-        self._compare_with_column(call, "numbers", own, compare)
-
-    def _publish_doubt(self) -> None:
-        self._coordinator.doubt = UNTRACED_SUM if self._untraced.has_doubt else ""
+        if own:
+            self._compare_with_column(call, "numbers", own, compare)
 
     def _compare_rows(self, call: Call, tensor: Tensor) -> None:
         """Stops a sum over the parameters' mesh of values that come from data, such as a loss."""

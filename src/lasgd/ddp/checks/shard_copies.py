@@ -16,7 +16,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from lasgd.ddp.checks.lockstep import LEAD
+from lasgd.ddp.checks.lockstep import MAX_LEAD
 from lasgd.network.messaging.protocol import decode, encode
 from lasgd.network.transport.peers import Peers
 from lasgd.system.devices import HostCopy
@@ -127,7 +127,7 @@ class ShardCheck:
         if model is not None:
             sweep.pieces = sweep.pieces or enumerate(_split(list(model.read_shards())))
             pieces = _sum_next_pieces(sweep, model.read_drifting())
-        due = self._passes + COPY_PASSES + 1 + (0 if is_exact else LEAD)
+        due = self._passes + COPY_PASSES + 1 + (0 if is_exact else MAX_LEAD)
         self._samples.append(_Sample(self._passes, due, sweep, model, pieces))
 
     def _send(self, sample: _Sample) -> None:

@@ -1,90 +1,98 @@
-"""Recognizes the Python numbers that a program has taken from its shards, when it uses them again.
+"""Python numbers that carry the mark of a shard, as the results of `item` and `numel` do.
 
-A number cannot carry a mark. So the numbers of an iteration are kept, each with its value in the
-plain program. The elements of a small collective are compared with them, and with their sums as a
-loop over the parameters forms them.
+They have the value that the program expects. Like a statistic of marks.py, each also knows its
+value in the plain program, which arithmetic passes on, and so does a tensor that is made of it.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+import operator
+from collections.abc import Callable
+from typing import Any, ClassVar, Protocol
 
-MAX_NUMBERS = 2**16
-MAX_STATISTICS = 32
-"""Among more values than this, some would be equal to a sum by chance."""
-MAX_SUMS = 3
-"""One loop, or one after the other, may form this many sums, as of weights and of gradients."""
-TOLERANCE = 2e-6
-"""The relative error of a sum in float32."""
-
-Pair = tuple[float, float]
-"""A number, and its value in the plain program."""
+BINARY = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow")
 
 
-class ShardNumbers:
-    """The numbers since the latest `clear`, by the function that has returned them and by type."""
+class Observer(Protocol):
+    """Learns where the numbers go."""
 
-    def __init__(self) -> None:
-        self._series = defaultdict[tuple[str, type], list[Pair]](list)
+    def add_marked(self, number: float) -> None:
+        """Notes a new marked float, whose mark compiled code such as `math.fsum` would ignore."""
 
-    def __bool__(self) -> bool:
-        return bool(self._series)
-
-    def add(self, function: str, number: float, plain_value: float) -> None:
-        """Keeps a number."""
-        series = self._series[function, type(number)]
-        if len(series) < MAX_NUMBERS:
-            series.append((number, plain_value))
-
-    def clear(self) -> None:
-        """Forgets all numbers."""
-        self._series.clear()
-
-    def replace(self, values: Sequence[float]) -> list[float]:
-        """Returns the `values`, with the plain program's in place of those from the shards."""
-        pairs: list[Pair] = []
-        for (function, kind), series in self._series.items():
-            squares = [(number * number, plain * plain) for number, plain in series]
-            for terms in (series, squares) if kind is float else (series,):
-                is_listed = 1 < len(terms) <= len(values)
-                if is_listed and all(_find(number, values) for number, _ in terms):
-                    pairs += terms
-                elif len(values) <= MAX_STATISTICS:
-                    pairs += _sums(terms, function, kind)
-        return [_look_up(value, pairs) for value in values]
-
-    def replace_factor(self, factor: float) -> float:
-        """Returns the plain program's value of a factor that is a shard's size, or its root."""
-        for function in ("numel", "nelement"):
-            if series := self._series.get((function, int)):
-                sizes = [series[-1], _add(series)]
-                roots = [(math.sqrt(size), math.sqrt(plain)) for size, plain in sizes]
-                factor = _look_up(factor, sizes + roots) or factor
-        return factor
+    def add_lost(self) -> None:
+        """Notes that a fraction has lost its mark."""
 
 
-def _sums(terms: Sequence[Pair], function: str, kind: type) -> Iterator[Pair]:
-    # Programs ask for shapes for many reasons, and counts are often equal by chance.
-    if function in ("shape", "size"):
-        yield from [_add(terms)] if len(terms) > 1 else []
-        return
-    yield terms[-1]
-    for count in range(1, MAX_SUMS + 1 if kind is float else 2):
-        length, remainder = divmod(len(terms), count)
-        for index in range(0 if remainder else count):
-            yield _add(terms[index::count])
-            yield _add(terms[index * length : (index + 1) * length])
+class Number:
+    """The base of the marked `int` and `float`."""
+
+    plain_value: Any
+    observer: ClassVar[Observer]
+    is_in_use: ClassVar[bool] = False
+    """Whether any exists, so that arguments have to be searched for them."""
+
+    def __reduce_ex__(self, protocol: Any) -> Any:  # a pickle must load without lasgd
+        return operator.pos, (own_value(self),)
+
+    def __deepcopy__(self, memo: Any) -> Number:
+        return self
+
+    def __neg__(self) -> Any:
+        return mark_number(-own_value(self), -self.plain_value)
+
+    def __abs__(self) -> Any:
+        return mark_number(abs(own_value(self)), abs(self.plain_value))
 
 
-def _add(terms: Sequence[Pair]) -> Pair:
-    return sum(number for number, _ in terms), sum(plain for _, plain in terms)
+class _Int(Number, int):
+    pass
 
 
-def _find(number: float, values: Sequence[float]) -> bool:
-    return any(math.isclose(number, value, rel_tol=TOLERANCE) for value in values)
+class _Float(Number, float):
+    def __float__(self) -> float:
+        self.observer.add_lost()
+        return own_value(self)
 
 
-def _look_up(value: float, pairs: Sequence[Pair]) -> float:
-    return next((plain for number, plain in pairs if _find(number, [value])), value)
+def mark_number(number: Any, plain_value: Any) -> Any:
+    """Returns a marked copy of an int or a float, unless the plain program has the same."""
+    if type(number) not in (int, float) or number == plain_value:
+        return number
+    marked = _Int(number) if type(number) is int else _Float(number)
+    marked.plain_value = plain_value
+    Number.is_in_use = True
+    if type(number) is float:
+        Number.observer.add_marked(number)
+    return marked
+
+
+def own_value(leaf: Any) -> Any:
+    """Returns a marked number without its mark, and anything else as it is."""
+    if isinstance(leaf, _Int):
+        return int.__int__(leaf)
+    return float.__float__(leaf) if isinstance(leaf, _Float) else leaf
+
+
+def plain_number(leaf: Any) -> Any:
+    """Returns the plain program's value of a marked number, and anything else as it is."""
+    return leaf.plain_value if isinstance(leaf, Number) else leaf
+
+
+def _passing_on(operation: Callable[[Any, Any], Any], is_reflected: bool) -> Callable:
+    def method(self: Number, other: Any) -> Any:
+        if not isinstance(other, int | float):
+            return NotImplemented
+        operands = (other, self) if is_reflected else (self, other)
+        result = operation(*map(own_value, operands))
+        try:
+            return mark_number(result, operation(*map(plain_number, operands)))
+        except ArithmeticError:  # the plain program's shard may be empty
+            return mark_number(result, math.nan)
+
+    return method
+
+
+for _name in BINARY:
+    setattr(Number, f"__{_name}__", _passing_on(getattr(operator, _name), is_reflected=False))
+    setattr(Number, f"__r{_name}__", _passing_on(getattr(operator, _name), is_reflected=True))

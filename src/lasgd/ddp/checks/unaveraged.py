@@ -1,80 +1,213 @@
-"""Watches the tensors that DDP keeps equal on all ranks, but that averaging leaves alone.
+"""Compares across the machines what DDP keeps equal, and what averaging leaves alone.
 
-- A buffer needs nothing while all ranks write the same values, as to a queue of gathered keys. Once
-  it differs, it is broadcast from rank 0 in every forward pass, as DDP does.
-- A parameter without an optimizer needs nothing while it does not change. If it keeps changing,
-  something else applies its gradient, and the program needs exact DDP.
+That is the hyperparameters, the frozen weights, the buffers, and the zeros that masks leave in the
+trained weights. We cannot know what a program derives from its weights or its gradients. But if
+any of these comes to differ, it has relied on one model or one gradient.
+
+A mask is an object of the program, which nothing makes equal again once it has grown by a local
+gradient. So a mask that scatters zeros over a matrix ends the averaging before it can differ.
 """
 
 from __future__ import annotations
 
+import math
 import zlib
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from lasgd.ddp.checks.lockstep import Checksums, Collator, Status
 from lasgd.system.devices import HostCopy
-from lasgd.system.torch_distributed import local_tensor
+from lasgd.system.torch_distributed import plain_parts
 
 INTERVAL_PASSES = 8
-"""The passes between two samples, each of which costs a few kernels per tensor."""
 MAX_ELEMENTS = 4093
 """A larger tensor is sampled at about this many evenly spaced elements."""
+MAX_TRAINED = 16
+"""The zeros of this many trained tensors are compared. A mask usually covers most layers."""
+MIN_ZEROED_SHARE = 0.01
+"""Fewer elements of 16 bits may become zero by chance."""
+CORNER = math.isqrt(MAX_ELEMENTS)
+"""The rows and the columns of a trained matrix that are sampled."""
+
+HAS_MASK = "the program keeps some weights at zero, and may change that mask by their gradients"
 
 
-class ChangeWatch:
-    """Finds the tensors that have changed between two samples, without synchronizing a GPU."""
+class Samples:
+    """Evenly spaced elements of some tensors. Taking them does not synchronize a GPU."""
 
-    def __init__(self, read: Callable[[], Sequence[Tensor]], leaders: Sequence[int]):
-        """`read` returns the tensors, in the same order on all ranks."""
-        self._read = read
-        self._count = len(read())
-        self._passes = 0
-        self._copies: deque[list[HostCopy]] = deque()
-        self._previous: dict[int, int] = {}
-        self._collator = Collator[Checksums](leaders)
+    def __init__(self, tensors: Iterable[Tensor], max_elements: int = MAX_ELEMENTS):
+        self._lengths = defaultdict[Any, dict[int, int]](dict)  # by device and dtype, and by index
+        views = defaultdict[Any, list[Tensor]](list)
+        for index, tensor in enumerate(tensors):
+            for values in plain_parts(tensor)[:1]:
+                # An odd stride does not keep hitting the same column.
+                view = values.reshape(-1)[:: values.numel() // max_elements | 1]
+                views[view.device, view.dtype].append(view)
+                self._lengths[view.device, view.dtype][index] = len(view)
+        self._copies = {kind: HostCopy(torch.cat(alike)) for kind, alike in views.items()}
 
-    def add_pass(self) -> list[Checksums]:
-        """Returns the changed checksums of each sample that has reached the host, by index."""
-        if self._passes % INTERVAL_PASSES == 0:
-            self._copies.append([HostCopy(_sample(tensor)) for tensor in self._read()])
-        self._passes += 1
-        samples = []
-        while self._copies and all(copy.is_complete for copy in self._copies[0]):
-            contents = (copy.wait().view(torch.uint8) for copy in self._copies.popleft())
-            checksums = dict(enumerate(zlib.crc32(each.numpy().data) for each in contents))
-            samples.append(sorted(checksums.items() - self._previous.items()))
-            self._previous = checksums
+    @property
+    def is_complete(self) -> bool:
+        """Whether `wait` would return at once."""
+        return all(copy.is_complete for copy in self._copies.values())
+
+    def wait(self) -> dict[int, np.ndarray]:
+        """Returns the bytes of each tensor's sample, (elements, bytes per element), by index."""
+        samples = {}
+        for kind, lengths in self._lengths.items():
+            values = self._copies[kind].wait()
+            content = values.view(torch.uint8).numpy().reshape(-1, values.itemsize)
+            parts = np.split(content, np.cumsum(list(lengths.values()))[:-1])
+            samples.update(zip(lengths, parts, strict=True))
         return samples
 
-    def find_different(self, statuses: Mapping[int, Status]) -> set[int]:
-        """Returns the indices of the tensors in which the statuses show the nodes to differ."""
+    def wait_checksum(self) -> int:
+        """Returns a checksum of all samples."""
+        return zlib.crc32(b"".join(each.tobytes() for each in self.wait().values()))
+
+
+class Watched(NamedTuple):
+    """A tensor that the program may replace."""
+
+    description: str
+    read: Callable[[], Tensor]
+
+
+class UnaveragedState:
+    """Reports this node's values in each status, and compares those of all nodes."""
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        frozen: Sequence[Tensor],
+        buffers: Sequence[Watched],
+        trained: Sequence[Tensor],
+        leaders: Sequence[int],
+    ):
+        """All nodes must pass corresponding tensors, in the same order."""
+        self._optimizers = optimizers
+        self._frozen = frozen
+        self._buffers = buffers
+        largest = sorted(trained, key=lambda each: -each.numel())
+        self._trained = largest[:MAX_TRAINED]
+        self._descriptions = ["frozen weights"] * len(frozen)
+        self._descriptions += [each.description for each in buffers]
+        self._descriptions += ["masks, which set weights to zero,"] * len(self._trained)
+        self._passes = 0
+        self._samples = deque([self._sample()])
+        self._previous: dict[int, int] = {}
+        self._were_nonzero: dict[int, np.ndarray] = {}
+        self._collator = Collator[Checksums](leaders)
+        self._has_mask = False
+        self._own_weights: set[int] | None = None  # the frozen ones that have differed all along
+
+    @property
+    def shared_frozen(self) -> list[Tensor]:
+        """The frozen weights that were equal when averaging began."""
+        own = self._own_weights or ()
+        return [each for index, each in enumerate(self._frozen) if index not in own]
+
+    def add_pass(self, status: Status) -> Status:
+        """Returns the `status` of a pass with the hyperparameters and the changed checksums."""
+        self._passes += 1
+        if self._passes % INTERVAL_PASSES == 0:
+            self._samples.append(self._sample())
+        changes = []
+        while self._samples and self._samples[0].is_complete:
+            samples = self._samples.popleft().wait()
+            checksums = {index: self._checksum(index, each) for index, each in samples.items()}
+            changes.append(sorted(checksums.items() - self._previous.items()))
+            self._previous = checksums
+        numbers = _sum_numbers(self._optimizers)
+        return status._replace(hyperparameters=numbers, checksums=changes, has_mask=self._has_mask)
+
+    def _sample(self) -> Samples:
+        buffers = (each.read() for each in self._buffers)
+        return Samples([*self._frozen, *buffers, *map(_corner, self._trained)])
+
+    def _checksum(self, index: int, sample: np.ndarray) -> int:
+        if index < len(self._frozen) + len(self._buffers):
+            return zlib.crc32(sample.tobytes())
+        is_zero = ~(sample[:, :-1].any(1) | (sample[:, -1] & 127 > 0))  # of either sign
+        shape = _corner(self._trained[index - len(self._descriptions)]).shape
+        # At first, a matrix may be the identity.
+        if self._previous and len(shape) == 2 and shape.numel() == len(sample):
+            self._has_mask |= _is_scattered(is_zero.reshape(shape))
+        # Weights that begin as zeros leave that value on each machine in its own time.
+        were_nonzero = self._were_nonzero.get(index)
+        if were_nonzero is None or len(were_nonzero) != len(sample):
+            were_nonzero = ~is_zero
+        self._were_nonzero[index] = were_nonzero | ~is_zero
+        is_zeroed = is_zero & were_nonzero
+        is_masked = is_zeroed.sum() > max(1, MIN_ZEROED_SHARE * len(sample))
+        return zlib.crc32(is_zeroed.tobytes()) if is_masked else 0
+
+    def find_problem(self, statuses: Mapping[int, Status]) -> str:
+        """Returns how the statuses of a pass show that the program needs one model, or ""."""
+        if any(status.has_mask for status in statuses.values()):
+            return HAS_MASK
+        if what := self._find_different(statuses):
+            return f"the machines' {what} have come to differ, so the program relies on one model"
+        return ""
+
+    def _find_different(self, statuses: Mapping[int, Status]) -> str:
+        first = statuses[0].hyperparameters
+        for status in statuses.values():
+            for key, value in status.hyperparameters.items():
+                # Machines may round a schedule differently.
+                if not math.isclose(value, first.get(key, value), rel_tol=1e-6, abs_tol=1e-15):
+                    return f"values of the hyperparameter {key!r}"
+
         different = set()
-        for first, *others in self._collator.add({rank: s.buffers for rank, s in statuses.items()}):
-            for other in others:
-                different.update(index for index, _ in set(first) ^ set(other))
-        return {index for index in different if 0 <= index < self._count}
+        for own, *others in self._collator.add({k: v.checksums for k, v in statuses.items()}):
+            different.update(index for other in others for index, _ in set(own) ^ set(other))
+            if self._own_weights is None:
+                self._own_weights = {index for index in different if index < len(self._frozen)}
+        for index in sorted(different.difference(self._own_weights or ())):
+            if 0 <= index < len(self._descriptions):
+                return self._descriptions[index]
+        return ""
 
 
-def sampled_checksum(tensors: Sequence[Tensor]) -> int:
-    """Returns a checksum of samples of all `tensors`. Synchronizes a GPU."""
-    checksum = 0
-    for copy in [HostCopy(_sample(tensor)) for tensor in tensors]:
-        checksum = zlib.crc32(copy.wait().view(torch.uint8).numpy().data, checksum)
-    return checksum
+def _corner(weight: Tensor) -> Tensor:
+    return weight.detach()[:CORNER].flatten(1)[:, :CORNER] if weight.dim() > 1 else weight
+
+
+def _is_scattered(is_zero: np.ndarray) -> bool:
+    """Returns whether a matrix has many zeros outside of the rows and columns that have no others.
+
+    Those are what a dead unit or a rare token leaves of a matrix that began as zeros.
+    """
+    rest = is_zero[~is_zero.all(1)][:, ~is_zero.all(0)]
+    return int(rest.sum()) > max(1, MIN_ZEROED_SHARE * is_zero.size)
+
+
+def _read_numbers(group: Mapping[str, Any]) -> dict[str, float]:
+    """Returns the numbers of a parameter group, except those on a GPU, which would synchronize."""
+    numbers = {}
+    for key, value in group.items():
+        for index, each in enumerate(value) if type(value) is tuple else [(None, value)]:
+            is_scalar = isinstance(each, Tensor) and each.is_cpu and each.numel() == 1
+            if is_scalar or isinstance(each, int | float):
+                numbers[key if index is None else f"{key}[{index}]"] = float(each)
+    return numbers
+
+
+def _sum_numbers(optimizers: Iterable[Optimizer]) -> dict[str, float]:
+    totals = Counter[str]()
+    for optimizer in optimizers:
+        for group in optimizer.param_groups:
+            totals.update(_read_numbers(group))
+    return {key: total for key, total in totals.items() if math.isfinite(total)}
 
 
 def read_buffer(module: nn.Module, key: str) -> Tensor:
     """Returns a buffer, or an empty tensor while it is missing, None or sparse."""
     buffer = module._buffers.get(key)
     return buffer if buffer is not None and buffer.layout is torch.strided else torch.empty(0)
-
-
-def _sample(tensor: Tensor) -> Tensor:
-    tensor = local_tensor(tensor)
-    # An odd stride does not keep hitting the same column.
-    stride = tensor.numel() // MAX_ELEMENTS | 1
-    return tensor.detach().flatten()[::stride].clone(memory_format=torch.contiguous_format)

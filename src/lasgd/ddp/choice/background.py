@@ -24,7 +24,8 @@ from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.averaging.update_rule.families import VARIABLE, family_of
 from lasgd.ddp.checks.lockstep import Lockstep, Status
 from lasgd.ddp.checks.optimizers import OptimizerWatch
-from lasgd.ddp.checks.unaveraged import ChangeWatch, read_buffer
+from lasgd.ddp.checks.unaveraged import UnaveragedState, Watched, read_buffer
+from lasgd.ddp.choice.lead import Lead
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.pauses.agreement import PausingRunState
 from lasgd.ddp.pauses.pausing import Pauses
@@ -85,20 +86,19 @@ class BackgroundAveraging:
         peers = cluster.wait_new_peers(grid and grid.ranks)
         self.averager = averager = _wait_averager(cluster, peers, model, optimizers)
         self.link_share = LinkShare(cluster, peers, grid.row_size if grid else 1)
+        frozen = _find_unstepped(reductions, optimizers)
         self.pauses = Pauses(
-            cluster, lockstep, watch, reductions, averager, layout, self.link_share
+            cluster, lockstep, watch, reductions, averager, layout, frozen, self.link_share
         )
         self._is_link_faster = False
         # ZeRO copies its master weights to the model within the step.
         self._merges_early = any(getattr(each, "is_view", False) for each in optimizers)
 
-        self._buffers = []
-        for reduction in reductions:
-            for name, place in reduction.find_buffers().items():
-                self._buffers.append((reduction, name, place))
-        self._buffer_watch = ChangeWatch(
-            lambda: [read_buffer(*place) for _, _, place in self._buffers], cluster.leaders
+        self._reductions = reductions
+        self._unaveraged = UnaveragedState(
+            optimizers, frozen, _find_buffers(reductions), self.averaged, cluster.leaders
         )
+        self.lead = Lead()
 
         self._hooks = OptimizerHooks(
             optimizers,
@@ -123,21 +123,17 @@ class BackgroundAveraging:
             problem = f"averaging has stopped ({failure})"
         is_faster = self._is_link_faster
         self._is_link_faster = False
-        buffers = self._buffer_watch.add_pass() if self._buffers else []
-        return status._replace(problem=problem, is_link_faster=is_faster, buffers=buffers)
+        status = status._replace(problem=problem, is_link_faster=is_faster)
+        return self._unaveraged.add_pass(status)
 
-    def share_buffers(self, statuses: Mapping[int, Status]) -> None:
-        """Makes the wrappers broadcast the buffers in which the `statuses` differ."""
-        if not self._buffers:
-            return
-        for index in sorted(self._buffer_watch.find_different(statuses)):
-            reduction, name, place = self._buffers[index]
-            if not reduction.different_buffers:
-                self._say(
-                    f"buffers such as {name!r} differ between the ranks, so each forward pass "
-                    "waits for their values from rank 0, as under DDP"
-                )
-            reduction.different_buffers[name] = place
+    def follow(self, statuses: Mapping[int, Status]) -> str:
+        """Takes the statuses of a pass. Returns how they show a need for one model, or ""."""
+        self.lead.add_pass(status.wait_ratio for status in statuses.values())
+        if problem := self._unaveraged.find_problem(statuses):
+            shared = set(self._unaveraged.shared_frozen)
+            for one in self._reductions:
+                one.drifted_frozen = [each for each in one.find_frozen() if each in shared]
+        return problem
 
     def _say_first_line(self) -> None:
         if not self._first_line:
@@ -230,6 +226,23 @@ def _find_dropped(reductions: Sequence[Reduction], optimizers: Sequence[Optimize
     stepped = set(optimizer_parameters(optimizers))
     drifted = (each for one in reductions if one.has_drifted for each in one.parameters)
     return [local_tensor(each) for each in drifted if each not in stepped]
+
+
+def _find_unstepped(
+    reductions: Sequence[Reduction], optimizers: Sequence[Optimizer]
+) -> list[Tensor]:
+    """Returns the weights that the plain program keeps equal, and that are not averaged."""
+    stepped = set(optimizer_parameters(optimizers))
+    unstepped = [each for one in reductions for each in one.parameters if each not in stepped]
+    return unstepped + [each for one in reductions for each in one.find_frozen()]
+
+
+def _find_buffers(reductions: Sequence[Reduction]) -> list[Watched]:
+    return [
+        Watched(f"buffers, such as {name!r},", functools.partial(read_buffer, *place))
+        for reduction in reductions
+        for name, place in reduction.find_buffers().items()
+    ]
 
 
 def _unwrap_shards(model: Any) -> dict[str, Tensor]:

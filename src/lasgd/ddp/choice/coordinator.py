@@ -1,4 +1,4 @@
-"""Switches all ranks between exact DDP and averaging, at the same pass.
+"""Switches all ranks between the safe state and averaging, at the same pass.
 
 decision.py has the states, and this module performs their transitions. A process has one
 coordinator for all its wrappers, because they share the link.
@@ -11,7 +11,7 @@ import gc
 import itertools
 import time
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 from zlib import crc32
 
@@ -22,7 +22,6 @@ from lasgd.averaging.averager import CAPTURED_STEP
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.ddp.checks import optimizers
 from lasgd.ddp.checks.lockstep import (
-    LEAD,
     CallLog,
     Collator,
     IterationTimes,
@@ -33,12 +32,13 @@ from lasgd.ddp.checks.lockstep import (
 from lasgd.ddp.checks.norm_decisions import NormExchange
 from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.optimizers import OptimizerWatch
-from lasgd.ddp.checks.unaveraged import sampled_checksum
+from lasgd.ddp.checks.unaveraged import Samples
 from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.choice.background import BackgroundAveraging, find_unsupported, unfrozen
 from lasgd.ddp.choice.decision import MIN_SHARE, Choice, Event, IterationTimer, State
 from lasgd.ddp.choice.equalizing import wait_equal_wrappers
-from lasgd.ddp.choice.reduction import Reduction
+from lasgd.ddp.choice.reduction import IS_COMPRESSED, UNEVEN_INPUTS, Reduction
+from lasgd.ddp.choice.safe_state import SafeState
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.first_replica import save_first_replica
 from lasgd.ddp.pauses import looks
@@ -56,7 +56,7 @@ FIRST_PASSES = 3
 SETTLED_PASSES = 24
 """A training that has been exact for this many passes says so."""
 COMPARED_PASSES = 64
-"""After a return to exact steps, the replicas of a DDP wrapper are compared this often."""
+"""After a return to the safe state, the replicas of a DDP wrapper are compared this often."""
 ALIKE_WINDOWS = 16
 """After unlike data, the gradients must look alike for this many windows."""
 END_WAIT_S = 2.0
@@ -70,9 +70,6 @@ UNLIKE_DATA = (
 NO_EVIDENCE = (
     "the ranks have no dense gradient in common, so unlike data could not be detected. If the data "
     "is shuffled across the ranks, set LASGD_DDP=averaging"
-)
-OTHER_RATES = (
-    "the learning rates of the ranks have come to differ, so all ranks now use that of rank 0"
 )
 BYPASSED = (
     "training without LASGD, because the optimizer steps without a backward pass through the DDP "
@@ -99,10 +96,8 @@ class Coordinator:
         self.gradients: GradientComparison | None = None
         self.has_scaler = False
         """Whether the program has a GradScaler on any rank."""
-        self.doubt = ""
-        """Why steps must be exact for now, until a check has seen enough of them."""
-        self.last_check: Callable[[], None] = lambda: None
-        """Raises an error about the last iteration, which no forward pass follows."""
+        self.obstacle = ""
+        """Why the current training must not be averaged again. It may be known on one rank only."""
         self._say = self.monitor.say
         node = next(node for node in cluster.nodes if cluster.rank in node)
         self.calls = CallLog(node, self.thread)
@@ -111,6 +106,9 @@ class Coordinator:
         self._norms: NormRatios | None = None
         self._exchange = NormExchange(cluster, self._lockstep, self._say, self.thread)
         self._choice = Choice()
+        self.safe = self.monitor.safe = SafeState(cluster, self._lockstep)
+        self._reason = ""  # for the safe state, once the program has been found to need it
+        self._needs_exact = False
         self._times = Collator[IterationTimes](cluster.leaders)
         self._kind: Kind = "exact"  # of the current iteration
         self.total_passes = 0
@@ -164,6 +162,8 @@ class Coordinator:
             self._passes = 0
             self._wrappers.clear()
             self._is_timer_outdated = True
+            self.safe.reset()
+            self._reason = self.obstacle = ""
         self._optimizers.forget_wrappers()
         reduction.number = next(self._numbers)
         self._wrappers[reduction] = None
@@ -276,9 +276,9 @@ class Coordinator:
         self.monitor.start_clock()
 
     def wait_pass(self, reduction: Reduction, timer: IterationTimer) -> None:
-        """Compares the ranks at a pass, and switches between exact DDP and averaging if needed.
+        """Compares the ranks at a pass, and switches between the safe state and averaging.
 
-        Collective, but while averaging, a rank may be up to LEAD passes ahead. Raises PeerError.
+        Collective, but while averaging, a rank may lead by a few passes. Raises PeerError.
         """
         times = self._end_iteration(timer) if timer.begins_iteration(id(reduction)) else []
         self._passes += 1
@@ -290,8 +290,12 @@ class Coordinator:
         if self._choice.state is State.FIXED:
             return
 
-        # While they are exact, the ranks wait for each other in the all-reduce anyway.
-        lead = LEAD if self.background else timer.wrapper_count
+        if reduction.is_joining:  # on all ranks, so they need not compare their statuses first
+            self._lockstep.allow_other_calls()
+            if self.background:
+                self._move(Event.OBSTACLE, UNEVEN_INPUTS)
+        # In the safe state, the ranks wait for each other in the all-reduce anyway.
+        lead = self.background.lead.passes if self.background else timer.wrapper_count
         if self._passes <= FIRST_PASSES:
             lead = 0
         status = self._status(times, reduction)
@@ -316,8 +320,16 @@ class Coordinator:
         self.monitor.totals.waited_s += sum(each.wait_s for each in times)
         if self.background:
             self.monitor.add_saving(self._choice.wait_s, self._cost_s)
-        self._kind = "averaged" if self.background else "exact"
+        elif self._kind == "compressed" and times and self._choice.wait_s:
+            self.monitor.add_saving(self._choice.wait_s, times[-1].wait_s)
+        self._kind = "compressed" if self.safe.codec else "exact"
+        if self.background:
+            self._kind = "averaged"
         return times
+
+    def add_backward(self, witness: Tensor) -> None:
+        """Notes that a backward pass begins, which has not reached the parameter `witness` yet."""
+        self._optimizers.add_backward(witness)
 
     def _on_call(self, call: program_calls.Call) -> None:
         """Counts a collective of the program, and times it if it delays an averaged step."""
@@ -347,7 +359,7 @@ class Coordinator:
         if self.gradients:
             status = status._replace(signs=self.gradients.pop())
         if self.background and reduction.grid:  # its adapter may find an obstacle at any time
-            problem = status.problem or reduction.find_obstacle() or self.doubt
+            problem = status.problem or reduction.find_obstacle() or self.obstacle
             status = status._replace(problem=problem)
         if self._norms:
             status = status._replace(projections=self._norms.pop())
@@ -355,7 +367,9 @@ class Coordinator:
 
     def _add_times(self, statuses: Mapping[int, Status]) -> None:
         for times in self._times.add({rank: each.times for rank, each in statuses.items()}):
-            self._choice.add_iteration(times, self._cost_s)
+            self.safe.choice.add_iteration(times)
+            if times[0].kind != "exact" or not self.safe.codec:  # or it is from before a switch
+                self._choice.add_iteration(times, self._cost_s)
             if times[0].kind != "switch":
                 self.monitor.add_times(times)
 
@@ -366,17 +380,15 @@ class Coordinator:
 
     def _wait_followed(self, statuses: Mapping[int, Status], reduction: Reduction) -> None:
         """Reacts to what the nodes have reported at one pass."""
-        if self._optimizers.follow_rates(statuses):
-            self._say(OTHER_RATES)
         if any(status.has_changed for status in statuses.values()):
             self._move(Event.CHANGE)
         if self.background:
             problem = max(status.problem for status in statuses.values())
             problem = problem or optimizers.find_skipped(statuses)
+            if difference := self.background.follow(statuses):
+                problem = self.obstacle = difference
             if problem:
                 self._move(Event.OBSTACLE, problem)
-            else:
-                self.background.share_buffers(statuses)
         if self.background and any(status.is_link_faster for status in statuses.values()):
             self._wait_link_measured(reduction)
         self._exchange.follow(statuses)
@@ -409,12 +421,13 @@ class Coordinator:
         elif gradients.lacks_evidence:
             self.gradients = None
             if mode != "averaging":
-                self._move(Event.NEVER, NO_EVIDENCE)
+                self.obstacle = NO_EVIDENCE
+                self._move(Event.OBSTACLE, NO_EVIDENCE)
         elif gradients.is_unlike and mode == "averaging":
             self._say(f"the result may be worse than DDP's, because {OPPOSED}")
             self.gradients = None
         elif gradients.is_unlike:
-            # The replicas may be the cause, if the loss spans all ranks. Exact steps will tell.
+            # The replicas may be the cause, if the loss spans all ranks. Safe steps will tell.
             gradients.restart_test()
             self._move(Event.UNLIKE, OPPOSED)
 
@@ -422,42 +435,64 @@ class Coordinator:
 
     def _move(self, event: Event, reason: str = "") -> None:
         """Changes the state, and ends the averaging if the new state has none."""
+        has_drifted = self.background is not None
         self._choice.move(event)
-        if reason and self.background:
-            self._say(f"continuing as exact {self.monitor.baseline} {_EQUALIZED}, because {reason}")
-        elif reason and not self._choice.fallbacks:  # a fallback has given its reason already
-            self._say_exact(reason)
-        self._has_explained |= bool(reason)
-        if event is Event.NEVER:  # the ranks no longer exchange their learning rates
-            self._optimizers.unshare_rates()
+        if event is Event.NEVER:
+            self._needs_exact = True
             self._lockstep.allow_other_calls()
+        elif event is Event.CHANGE and self.safe.codec:  # the program is checked again at once
+            self._choice.restart_evidence(is_waiting=True)
+        is_new = reason and not self._reason and not self._choice.fallbacks
+        self._reason = reason or self._reason
+        self._has_explained |= bool(reason)
+        has_changed = bool(reason or event is Event.NEVER) and self._choose_bits()
+        if reason and has_drifted:
+            state = self.safe.describe(self.monitor.baseline)
+            self._say(f"continuing as {state} {_EQUALIZED}, because {reason}")
+        elif reason and (is_new or has_changed):
+            self._say_safe(reason)
         if not self._choice.is_averaging:
             self._stop_averaging()
             if self._choice.state is not State.UNLIKE_DATA:
                 self.gradients = None
 
-    def _say_exact(self, reason: str) -> None:
-        self._say(f"using exact {self.monitor.baseline}, because {reason}")
+    def _choose_bits(self) -> bool:
+        """Chooses the bits of the safe state, and returns whether they have changed."""
+        if not self.safe.choose(self._choice.wait_s, self._choice.is_waiting, self._needs_exact):
+            return False
+        self._choice.restart_evidence()
+        self._kind = "switch"
+        return True
+
+    def _say_safe(self, reason: str) -> None:
+        self._say(f"using {self.safe.describe(self.monitor.baseline)}, because {reason}")
 
     def _wait_chosen(self, reduction: Reduction) -> None:
         is_forced = reduction.mode == "averaging"
         never = ""
         if self._passes <= SETTLED_PASSES and not self.background:
-            never = reduction.find_obstacle()
-            if self.cluster.is_one_machine and not is_forced:
+            never = reduction.find_need_for_exact()
+            if self.cluster.is_one_machine and reduction.mode == "auto":
                 never = never or "all ranks are on one machine"
         if reduction.first_forward_s:
-            self._wait_estimated(time.perf_counter() - reduction.first_forward_s)
+            self._wait_estimated(reduction, time.perf_counter() - reduction.first_forward_s)
             reduction.first_forward_s = 0.0
 
         if never:
-            self._say_exact(never)
+            self._say_safe(never)
+        elif reduction.mode == "compressed" and not self.background:
+            if self.safe.force():
+                self._kind = "switch"
+                self._has_explained = True
+                self._say_safe(IS_COMPRESSED)
         elif event := self._choice.next_event(is_forced):
             reason = ""
             if event is Event.NO_FASTER:
                 reason = "averaged steps were no faster"
                 self.monitor.totals.saved_s = self._earlier_saved_s  # the trial has saved nothing
             self._move(event, reason)
+        elif self._reason and not self.background and self._choose_bits():
+            self._say_safe(self._reason if self.safe.codec else "compressed steps were no faster")
         if self._choice.state is State.CHECKING:
             self._kind = "switch"
             with unfrozen(self._reductions):
@@ -467,7 +502,7 @@ class Coordinator:
         elif self._choice.fallbacks and self._passes % COMPARED_PASSES == 0 and not self.background:
             self._wait_replicas_compared(reduction)
 
-    def _wait_estimated(self, forward_s: float) -> None:
+    def _wait_estimated(self, reduction: Reduction, forward_s: float) -> None:
         """Estimates the all-reduces and the cost of averaging, at the first pass of a wrapper."""
         if not self.background:
             self._wait_flushed()
@@ -478,6 +513,9 @@ class Coordinator:
         own = forward_s, n_bytes, sum(each.averaging_cost_s for each in used)
         rows = self.cluster.wait_gathered("a first pass", own, tuple[Seconds, Count, Seconds])
         forward_s, n_bytes, self._cost_s = map(max, zip(*rows, strict=True))
+        self.safe.choice.compute_s = self.safe.choice.compute_s or forward_s
+        self.safe.gradient_bytes = n_bytes
+        self.safe.element_bits = reduction.element_bits
         self._choice.add_estimate(self.cluster.cost.duration_s(n_bytes), forward_s + self._cost_s)
 
     def _wait_settled(self, reduction: Reduction, never: str) -> None:
@@ -486,15 +524,16 @@ class Coordinator:
             self._move(Event.NEVER)
         elif not self._has_explained:
             reason = "averaging would save little so far"
-            self._say_exact(". ".join([reason, *self.cluster.describe_limit()]))
+            self._say_safe(". ".join([reason, *self.cluster.describe_limit()]))
         self._wait_replicas_compared(reduction)
 
     def _wait_replicas_compared(self, reduction: Reduction) -> None:
         """Makes the weights equal if the ranks have loaded their own replicas. Collective."""
         # Exact DDP would keep them different. A program that asks for exact DDP or has its own hook
         # may want that. Sharded models have a check of their own (shard_copies.py).
-        is_exempt = reduction.grid or reduction.find_obstacle() or not self.has_equal_replicas
-        own = 0 if is_exempt else sampled_checksum(reduction.parameters)
+        is_exempt = reduction.grid or reduction.is_joining or reduction.find_need_for_exact()
+        is_compared = self.has_equal_replicas and not is_exempt
+        own = Samples(reduction.parameters).wait_checksum() if is_compared else 0
         if len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1:
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
             wait_equal_wrappers(self._reductions, self._optimizers, self.cluster)
@@ -508,11 +547,14 @@ class Coordinator:
         trained = [each for each in self._reductions if optimizers.select(each.parameters, found)]
         if trained:
             obstacle = max(each.find_obstacle() for each in trained)
-            obstacle = obstacle or self.doubt or find_unsupported(trained, found)
+            obstacle = obstacle or self.obstacle or find_unsupported(trained, found)
             stepped = set(optimizer_parameters(found))
             positions = bytes(each in stepped for one in trained for each in one.parameters)
             check = check._replace(obstacle=obstacle or check.obstacle, parameters=crc32(positions))
+        if any(each.find_need_for_exact() for each in trained or self._reductions):
+            check = check._replace(needs_exact=True)
         check = optimizers.agree(self.cluster.wait_gathered("the program", check, type(check)))
+        self._needs_exact = check.needs_exact
         must_wait = check.must_wait and self._passes < SETTLED_PASSES
         if check.obstacle or must_wait:
             # A sharded model is added at its first pass, so before a step some may be missing.
@@ -529,6 +571,8 @@ class Coordinator:
             each.is_averaged = True
         self.has_scaler = self.monitor.account.has_scaler = check.has_scaler
         self._earlier_saved_s = self.monitor.totals.saved_s
+        self.safe.begin_averaging()
+        self._reason = ""
         self._optimizers.begin_averaging(found)
         self.background = BackgroundAveraging(
             self.cluster, self._lockstep, self._optimizers, trained, self._say, reason
@@ -546,7 +590,7 @@ class Coordinator:
         self._has_explained = True
 
     def wait_equalized(self, reduction: Reduction) -> None:
-        """Makes the replicas of a wrapper equal, for its first exact pass. Collective."""
+        """Makes the replicas of a wrapper equal, for its first safe pass. Collective."""
         self._kind = "switch"
         # Other DDP wrappers may never make another pass. They remain marked all the same, since
         # they may still step with a local gradient.

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from enum import StrEnum, auto
 from statistics import fmean, pvariance
 from typing import Any, Literal
@@ -19,7 +19,7 @@ from typing import Any, Literal
 import torch
 from torch.autograd import Variable
 
-from lasgd.ddp.checks.lockstep import LEAD, IterationTimes, Kind, Overheads
+from lasgd.ddp.checks.lockstep import IterationTimes, Kind, Overheads
 from lasgd.errors import InternalError
 from lasgd.system.devices import Timestamp, has_streams, use_stream
 
@@ -151,11 +151,11 @@ FIRST_PASS_S, and of FIRST_PASS_FACTOR forward passes, which no backward pass co
 class State(StrEnum):
     """How the ranks synchronize."""
 
-    EXACT = auto()  # while the waits are measured
+    SAFE = auto()  # exact or compressed (bits.py), while the waits are measured
     CHECKING = auto()  # whether the program can be averaged, within one pass
-    TRIAL = auto()  # averaging, while the iterations are compared with the exact ones
+    TRIAL = auto()  # averaging, while the iterations are compared with the safe ones
     AVERAGING = auto()
-    UNLIKE_DATA = auto()  # exact, while the gradients of the ranks are compared
+    UNLIKE_DATA = auto()  # safe, while the gradients of the ranks are compared
     FIXED = auto()  # exact, and the ranks no longer compare anything
 
 
@@ -171,30 +171,30 @@ class Event(StrEnum):
     ALIKE = auto()
     CHANGE = auto()  # the program has other wrappers or optimizers
     FIRST_PASS = auto()  # of a wrapper whose waits are still unknown
-    NEVER = auto()  # as with `join`, or on a single machine
+    NEVER = auto()  # as with the program's own hook, or on a single machine
 
 
 _WHILE_AVERAGING = {
-    Event.OBSTACLE: State.EXACT,
-    Event.NO_FASTER: State.EXACT,
+    Event.OBSTACLE: State.SAFE,
+    Event.NO_FASTER: State.SAFE,
     Event.UNLIKE: State.UNLIKE_DATA,
     Event.CHANGE: State.CHECKING,
     Event.NEVER: State.FIXED,
 }
-_WHILE_EXACT = {Event.CHANGE: State.EXACT, Event.FIRST_PASS: State.EXACT, Event.NEVER: State.FIXED}
+_WHILE_SAFE = {Event.CHANGE: State.SAFE, Event.FIRST_PASS: State.SAFE, Event.NEVER: State.FIXED}
 TRANSITIONS = {
-    State.EXACT: _WHILE_EXACT | {Event.WAITS: State.CHECKING},
+    State.SAFE: _WHILE_SAFE | {Event.WAITS: State.CHECKING},
     State.CHECKING: {
         Event.SUITABLE: State.TRIAL,
-        Event.OBSTACLE: State.EXACT,
+        Event.OBSTACLE: State.SAFE,
         Event.CHANGE: State.CHECKING,
-        Event.FIRST_PASS: State.EXACT,
+        Event.FIRST_PASS: State.SAFE,
         Event.NEVER: State.FIXED,
     },
     State.TRIAL: _WHILE_AVERAGING | {Event.FASTER: State.AVERAGING},
     State.AVERAGING: _WHILE_AVERAGING,
-    State.UNLIKE_DATA: _WHILE_EXACT | {Event.ALIKE: State.EXACT},
-    State.FIXED: {Event.CHANGE: State.EXACT, Event.NEVER: State.FIXED},
+    State.UNLIKE_DATA: _WHILE_SAFE | {Event.ALIKE: State.SAFE},
+    State.FIXED: {Event.CHANGE: State.SAFE, Event.NEVER: State.FIXED},
 }
 
 
@@ -202,7 +202,7 @@ class Choice:
     """The state of a run, and the measurements that decide on its next event."""
 
     def __init__(self) -> None:
-        self.state = State.EXACT
+        self.state = State.SAFE
         self.fallbacks = 0
         """How often averaging has ended. Each time doubles the evidence that it needs to begin."""
         self.wait_s = 0.0
@@ -211,10 +211,9 @@ class Choice:
         self._pause = 0  # the passes until the program may be checked again
         self._measured_cost_s = 0.0  # of averaging, if a trial has failed
         self._cost_lifetime = 0  # the iterations for which that cost still counts
-        self._leads_s: list[float] = []
         self._evidence = 0.0  # as a share of the evidence that is needed
-        # The duration and the wait of the exact iterations that have given the current evidence.
-        self._exact = deque[tuple[float, float]](maxlen=TRIAL_ITERATIONS)
+        # The duration and the wait of the safe iterations that have given the current evidence.
+        self._safe = deque[tuple[float, float]](maxlen=TRIAL_ITERATIONS)
         self._averaged_s: list[float] = []
 
     @property
@@ -222,36 +221,46 @@ class Choice:
         """Whether the ranks take local steps."""
         return self.state in (State.TRIAL, State.AVERAGING)
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the safe iterations have been shown to wait so long that averaging would pay."""
+        return self._evidence == 1
+
+    def restart_evidence(self, is_waiting: bool = False) -> None:
+        """Forgets the safe iterations so far, because the next ones have other bits."""
+        self._evidence = float(is_waiting)
+        self._safe.clear()
+
     def move(self, event: Event) -> None:
         """Changes the state. Raises InternalError if the table does not allow the event."""
         if event not in TRANSITIONS[self.state]:
             raise InternalError(f"the DDP wrapper cannot handle {event} in the state {self.state}")
         was_averaging = self.is_averaging
+        safe_wait_s = fmean(wait_s for _, wait_s in self._safe) if self._safe else self.wait_s
         self.state = TRANSITIONS[self.state][event]
         if event is Event.CHANGE:  # an obstacle may have gone, and steps may take another time
             self._pause = 0
             self._next_pause = 1
-            self._exact.clear()
+            self._safe.clear()
         elif event is Event.FIRST_PASS:
             self._evidence = 0.0
             self._cost_lifetime = 0
         elif was_averaging and not self.is_averaging:
             self.fallbacks += 1
             self._pause = 2**self.fallbacks
-            self._evidence = 0.0
-            self._exact.clear()
+            self.restart_evidence()
         elif event is Event.OBSTACLE:
             self._pause = self._next_pause
             self._next_pause *= 2
         if event is Event.NO_FASTER:
-            self._measured_cost_s = self.wait_s
+            self._measured_cost_s = safe_wait_s
             # The cause may go unnoticed, as when a data loader that was as slow has a warm cache.
             self._cost_lifetime = TRIAL_ITERATIONS * 4**self.fallbacks
         self._averaged_s.clear()
 
     def add_estimate(self, all_reduce_s: float, forward_s: float) -> None:
         """Adds the expected all-reduce of a first pass, which may be too slow to be measured."""
-        self._exact.clear()  # those iterations lacked a wrapper
+        self._safe.clear()  # those iterations lacked a wrapper
         if self.is_averaging or all_reduce_s > max(FIRST_PASS_S, FIRST_PASS_FACTOR * forward_s):
             self.wait_s = all_reduce_s
             self._evidence = 1.0
@@ -259,49 +268,47 @@ class Choice:
     def add_iteration(self, times: Sequence[IterationTimes], cost_s: float) -> None:
         """Adds one iteration of all nodes. Averaging is expected to add `cost_s` to it."""
         duration_s = fmean(each.duration_s for each in times)
-        if times[0].kind == "exact" and not self.is_averaging:
+        if times[0].kind in ("exact", "compressed") and not self.is_averaging:
             self._cost_lifetime -= 1
             if self._cost_lifetime > 0:
                 cost_s = max(cost_s, self._measured_cost_s)
-            self._add_exact(times, duration_s, cost_s)
+            self._add_safe(times, duration_s, cost_s)
         elif times[0].kind == "averaged" and self.state is State.TRIAL:
             self._averaged_s.append(duration_s)
 
-    def _add_exact(self, times: Sequence[IterationTimes], duration_s: float, cost_s: float) -> None:
-        # Without the all-reduce, a rank would get ahead by the time that it waits, up to LEAD
-        # passes. The run gains only what all ranks gain, so a rank that is always slow gives none.
+    def _add_safe(self, times: Sequence[IterationTimes], duration_s: float, cost_s: float) -> None:
+        # The run gains only what all ranks gain, so a rank that is slow gives nothing.
         compute_s = max(0.0, min(each.duration_s - each.wait_s for each in times))
-        leads_s = self._leads_s or [0.0] * len(times)
-        leads_s = [lead_s + each.wait_s for lead_s, each in zip(leads_s, times, strict=True)]
-        gain_s = min(leads_s)
-        self._leads_s = [min(lead_s - gain_s, LEAD * compute_s) for lead_s in leads_s]
+        gain_s = min(each.wait_s for each in times)
 
         # A cumulative sum test (E. S. Page, 1954) finds large waits soon, and small ones later.
         # One iteration gives at most half of the evidence, because it may have met an outage.
         needed_s = max(MIN_EVIDENCE_S, compute_s) * 2**self.fallbacks
         evidence = (gain_s - cost_s - MIN_SHARE * duration_s) / needed_s
         if self._evidence:  # the first of a series is untypical: DDP's first overlaps nothing
-            self._exact.append((duration_s, gain_s))
-            self.wait_s = fmean(wait_s for _, wait_s in self._exact)
+            self._safe.append((duration_s, gain_s))
+            if times[0].kind == "exact":
+                self.wait_s = fmean(wait_s for _, wait_s in self._safe)
         else:
-            self._exact.clear()
+            self._safe.clear()
         total = self._evidence + min(0.5, evidence)
         self._evidence = min(1.0, max(0.0, total))
 
     def next_event(self, is_forced: bool) -> Event | None:
         """Counts a pass, and returns the event that follows from the measurements, if any."""
         self._pause -= 1
-        if self.state is State.EXACT and self._pause <= 0 and (is_forced or self._evidence == 1):
+        if self.state is State.SAFE and self._pause <= 0 and (is_forced or self.is_waiting):
             return Event.WAITS
         if self.state is State.TRIAL and len(self._averaged_s) >= TRIAL_ITERATIONS:
-            return Event.FASTER if is_forced or self._may_be_faster() else Event.NO_FASTER
+            safe_s = [duration_s for duration_s, _ in self._safe]
+            is_faster = is_forced or may_be_faster(self._averaged_s, safe_s)
+            return Event.FASTER if is_faster else Event.NO_FASTER
         return None
 
-    def _may_be_faster(self) -> bool:
-        """Returns False only if noise and pauses cannot explain why averaging was slow."""
-        if not self._exact:
-            return True
-        exact_s = [duration_s for duration_s, _ in self._exact]
-        variance = sum(pvariance(series) / len(series) for series in (exact_s, self._averaged_s))
-        averaged_s = fmean(self._averaged_s) - 2 * math.sqrt(variance)
-        return averaged_s < (1 - MIN_SHARE / 2) * fmean(exact_s)
+
+def may_be_faster(new_s: Collection[float], old_s: Collection[float]) -> bool:
+    """Returns False only if noise and pauses cannot explain why the new iterations were slow."""
+    if not old_s:
+        return True
+    variance = sum(pvariance(series) / len(series) for series in (old_s, new_s))
+    return fmean(new_s) - 2 * math.sqrt(variance) < (1 - MIN_SHARE / 2) * fmean(old_s)

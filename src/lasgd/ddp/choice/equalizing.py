@@ -1,4 +1,4 @@
-"""Makes the weights and the optimizer state of the replicas equal, for a return to exact steps."""
+"""Makes the weights and the optimizer state of the replicas equal, when averaging ends."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from torch._utils import _take_tensors
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from lasgd.averaging.optimizer.override import has_torch_step
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.choice.reduction import Reduction
@@ -34,6 +33,11 @@ def wait_equal_wrappers(
     numbered = {str(each.number): each for each in reductions}
     for reduction in _wait_common(cluster, "the wrappers", numbered):
         wait_mean(reduction.parameters, reduction.grid)
+        if frozen := [part for each in reduction.drifted_frozen for part in plain_parts(each)]:
+            reduction.drifted_frozen = []
+            cluster.wait_broadcast(
+                frozen, "frozen weights", reduction.grid and reduction.grid.ranks
+            )
         current = watch.find_current(reduction.parameters)
         for optimizer in _wait_common(cluster, "the optimizers", current):
             wait_first_state(optimizer, cluster, reduction.grid)
@@ -77,8 +81,8 @@ def wait_first_state(optimizer: Optimizer, cluster: Cluster, grid: Any) -> None:
     source = grid.ranks[0] if grid else 0
     parameters = optimizer_parameters([optimizer])
     states = [optimizer.state.get(each, {}) for each in parameters]
-    # Other classes may count in their groups, which otherwise hold only the program's own values.
-    groups = [] if has_torch_step(optimizer) else optimizer.param_groups
+    # A class may count in its groups, and a schedule may have followed a rank's own loss.
+    groups = optimizer.param_groups
     own = [_describe(each) for each in states], [_numbers(each) for each in groups]
     schema = tuple[list[_Entries], list[dict[str, _Number]]] | None
     rows = cluster.wait_gathered("an optimizer", own if cluster.rank == source else None, schema)

@@ -16,9 +16,12 @@ CPU_BYTES_PER_S = 500e6
 """Averaging is expected to add ROUND_S to a step, and to process a model on a CPU at this rate. The
 trial shows if it costs more (decision.py)."""
 
+IS_COMPRESSED = 'the mode is "compressed"'
+UNEVEN_INPUTS = "the program trains within join() for uneven inputs"
+
 
 class Reduction:
-    """A model that is either exact or averaged. A subclass reports its passes to a coordinator."""
+    """A model that is exact, compressed or averaged. A subclass reports its passes."""
 
     grid: Any = None
     """The `Grid` of a sharded model."""
@@ -43,23 +46,44 @@ class Reduction:
         """The parameters whose gradients reveal unlike data, unless those are the averaged ones."""
         self.device = parameters[0].device if parameters else CPU
         self.is_averaged = False
+        self.is_compressed = False
+        """Whether the gradients of the latest pass are compressed."""
         self.has_drifted = False
         """Whether the replicas have taken local steps since they were last made equal."""
         self.expects_pass = False
         own = list(map(local_tensor, parameters))
         self.gradient_bytes = sum(each.nbytes for each in own)
         """The size of the dense gradients."""
+        self.element_bits = 8 * self.gradient_bytes / max(1, sum(each.numel() for each in own))
         on_cpu_bytes = sum(each.nbytes for each in own if each.is_cpu)
         self.averaging_cost_s = ROUND_S + on_cpu_bytes / CPU_BYTES_PER_S
         self.first_forward_s: float | None = None
         """When the first forward pass began: None before it, and 0 after the first pass."""
-        self.different_buffers: dict[str, tuple[nn.Module, str]] = {}
-        """The buffers that are broadcast while averaging, each with its module and its key."""
+        self.is_joining = False
+        """Whether the program is within a `join` for uneven inputs."""
+        self.drifted_frozen: list[Tensor] = []
+        """The frozen weights that must be made equal along with the trained ones."""
         self._handles: list[RemovableHandle] = []
+
+    def find_need_for_exact(self) -> str:
+        """Returns why this model can be neither averaged nor compressed, or ""."""
+        return 'the mode is "exact"' if self.mode == "exact" else ""
 
     def find_obstacle(self) -> str:
         """Returns why this model cannot be averaged, or ""."""
-        return 'the mode is "exact"' if self.mode == "exact" else ""
+        if self.mode == "compressed":
+            return IS_COMPRESSED
+        return UNEVEN_INPUTS if self.is_joining else self.find_need_for_exact()
+
+    def wait_pass(self) -> None:
+        """Lets the coordinator choose how this pass is reduced. Collective."""
+        self.expects_pass = False
+        self.coordinator.wait_pass(self, self.coordinator.timer)
+        self.is_compressed = bool(self.coordinator.safe.codec) and not self.find_need_for_exact()
+
+    def find_frozen(self) -> list[Tensor]:
+        """Returns the weights beside `parameters` that the plain program keeps equal."""
+        return []
 
     def find_buffers(self) -> dict[str, tuple[nn.Module, str]]:
         """Returns the buffers that the plain program keeps equal on all ranks."""

@@ -1,8 +1,8 @@
 """Notices when a program looks at its model, and decides whether that look is a pause.
 
 A look is `eval()`, a forward pass without gradients, `state_dict()`, a copy, a pickle, TorchScript,
-or a move to another device. GANs, teachers and moving averages look in every step, so a look counts
-by its call stack: one from a place that keeps recurring is no pause. A validation has another one.
+a fork, or a move to another device. GANs, teachers and moving averages look in every step, so a
+look counts by its call stack: one from a place that keeps recurring is no pause.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
+import os
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -277,6 +278,9 @@ def _replace_methods() -> None:
     for kind in (SpectralNorm, WeightNorm):
         replace(kind, "apply", lambda own: staticmethod(reading(own)))
         replace(kind, "remove", reading)
+    # A forked child cannot pause, so it must begin with the mean.
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=lambda: wait_look(None, Look.ALONE))
     # A program that has deleted its model expects this call to free the memory.
     for module in (torch.accelerator, torch.cuda, torch.mps, torch.xpu):
         replace(module, "empty_cache", _freeing)

@@ -24,6 +24,7 @@ from lasgd.averaging.optimizer.override import has_known_step
 from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
 from lasgd.ddp.checks.lockstep import Lockstep
 from lasgd.ddp.checks.optimizers import OptimizerWatch
+from lasgd.ddp.checks.unaveraged import Samples
 from lasgd.ddp.pauses.agreement import Board, Extras, HeldMean, PausingRounds
 from lasgd.ddp.pauses.constraints import Constraints
 from lasgd.ddp.pauses.looks import Looks, Moment
@@ -37,6 +38,8 @@ from lasgd.system.output import report
 
 PIECE_ELEMENTS = 2**22
 """A mean travels within a machine in pieces of about this size, which bounds the memory."""
+FROZEN_ELEMENTS = 61
+"""So many elements of each frozen tensor are kept from every step, to notice a write."""
 
 
 class WrappedModel(Protocol):
@@ -72,6 +75,7 @@ class Pauses:
         reductions: Sequence[WrappedModel],
         averager: Averager,
         layout: FlatLayout,
+        frozen: Sequence[Tensor],
         link_share: LinkShare,
     ):
         """`layout` has the averaged tensors, which a follower's `averager` does not know."""
@@ -96,6 +100,8 @@ class Pauses:
         # It finds the program's writes to weights that are not the averaged tensors themselves.
         self._copies = self._watch_copies() if copies else None
         self.constraints = Constraints(layout)
+        self._frozen = frozen
+        self._frozen_samples = Samples(frozen, FROZEN_ELEMENTS)
 
         models = [each.find_root() for each in reductions]
         self._statistics = RunningStatistics(models)
@@ -139,6 +145,7 @@ class Pauses:
         if self._has_mean and override is not None and self._averager.is_member:
             pause.drop_progress(self._averager.replica, override.is_frozen)
         self._has_mean = False
+        self._frozen_samples = Samples(self._frozen, FROZEN_ELEMENTS)
 
     def accept(self) -> None:
         """Records the current weights as the result of an optimizer."""
@@ -210,6 +217,11 @@ class Pauses:
         if self.board.is_outdated:
             self._report("its optimizer has stepped without a backward pass through the wrapper")
             return False
+        # A merged adapter is subtracted later, and must then have the values that were added.
+        frozen_checksum = Samples(self._frozen, FROZEN_ELEMENTS).wait_checksum()
+        if frozen_checksum != self._frozen_samples.wait_checksum() and not self._is_ending:
+            self._report("it has changed frozen weights since its step, and may undo that")
+            return False
         written = self._find_written()
         if written is None:
             return False
@@ -274,12 +286,15 @@ class Pauses:
     def _wait_held(self, hands_over: bool, outlines: bytes = b"") -> dict[int, HeldMean]:
         """Waits until all sources hold the mean of this position. Empty if they never will."""
         deadline_s = time.perf_counter() + self._lockstep.wait_timeout_s
+        self._lockstep.has_paused = True
         if hands_over:
             self._hand_over()
         self.board.announce(Extras(self._statistics.read(), outlines))
         while (means := self.board.wait_means()) is None:
             problem = self._lockstep.failure or self.board.failure
-            if time.perf_counter() > deadline_s:
+            if self._lockstep.is_awaited:
+                problem = "another rank waits in a collective at an earlier step"
+            elif time.perf_counter() > deadline_s:
                 problem = "another rank has not come this far within the process group's timeout"
             if problem:
                 self._report(problem)

@@ -51,7 +51,7 @@ class Handshake:
         supports_cpu = dist.distributed_c10d.get_backend(group) in ("gloo", "lasgd")
         self._device = "cpu" if supports_cpu else device
 
-    def wait_compared(self, mode: str, wire: str, tensors: Sequence[Tensor]) -> None:
+    def wait_compared(self, mode: str, wire: str, bits: int, tensors: Sequence[Tensor]) -> None:
         """Raises ConfigurationError unless all ranks have the same lasgd, settings and model."""
         # PyTorch's class begins by gathering its number of parameters. This collective matches
         # that all-gather, so a rank without lasgd raises an error too, and does not hang.
@@ -68,6 +68,7 @@ class Handshake:
             "version of lasgd": f"{__version__} (protocol {PROTOCOL_VERSION})",
             "mode (LASGD_DDP)": mode,
             "wire format (LASGD_WIRE)": wire,
+            "LASGD_GRADIENT_BITS": str(bits or "none"),
             "model": f"{elements:,} elements (shape checksum {zlib.crc32(str(shapes).encode()):x})",
         }
         rows = self.wait_gathered(own, dict[str, str])

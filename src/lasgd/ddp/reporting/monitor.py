@@ -12,7 +12,9 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from lasgd.averaging.averager import Averager
+from lasgd.averaging.compression.stochastic import bits_per_element
 from lasgd.ddp.checks.lockstep import IterationTimes, Overheads
+from lasgd.ddp.choice.safe_state import SafeState
 from lasgd.errors import format_count
 from lasgd.system.output import format_duration, report
 
@@ -41,6 +43,7 @@ class DdpStats:
     is_averaging: int = 0
     steps: int = 0
     averaged_steps: int = 0
+    compressed_steps: int = 0
     pauses: int = 0
     elapsed_s: float = 0.0
     step_s: float = 0.0
@@ -111,6 +114,7 @@ class Monitor:
         self.totals = DdpStats()
         self.account = TimeAccount(len(nodes))
         self.averager: Averager | None = None
+        self.safe: SafeState | None = None
         self.is_sharded = False
         """Whether lasgd has sharded a model within each machine."""
         self.notes: list[str] = []
@@ -157,7 +161,7 @@ class Monitor:
             self._squares[index] += (own_s - (total_s - own_s) / (len(times) - 1)) ** 2
 
     def add_saving(self, wait_s: float, cost_s: float) -> None:
-        """Counts an averaged iteration, which has cost `cost_s` in place of DDP's `wait_s`."""
+        """Counts an iteration that has cost `cost_s` in place of DDP's `wait_s`."""
         self._averaged_iterations += 1
         self._wait_s += (wait_s - self._wait_s) / self._averaged_iterations
         self.totals.saved_s += max(0.0, wait_s - cost_s)
@@ -169,6 +173,7 @@ class Monitor:
         totals = self.totals
         totals.steps += 1
         totals.averaged_steps += self.averager is not None
+        totals.compressed_steps += bool(self.safe and self.safe.codec)
         totals.elapsed_s = now_s - self._begin_s
         totals.step_s = (now_s - self._recent_s[0]) / (len(self._recent_s) - 1)
         if self._is_speaker and now_s - self._reported_s > REPORT_INTERVAL_S:
@@ -181,6 +186,11 @@ class Monitor:
         """Returns the current statistics, without communicating or synchronizing."""
         stats = replace(self.totals, ranks=self._ranks)
         state = f"exact {self.baseline}"
+        if safe := self.safe:
+            state = safe.describe(self.baseline)
+            stats.sent_bytes += safe.bytes_sent
+            if codec := safe.codec:
+                stats.wire_bits = bits_per_element(codec)
         if averager := self.averager:
             stats.is_averaging = 1
             own = averager.stats()
@@ -229,10 +239,13 @@ class Monitor:
                 f" instead of about {format_duration(totals.elapsed_s + totals.saved_s)}, because "
                 f"{self.describe_wait(self._wait_s)}"
             )
+        line += "."
         if totals.averaged_steps:
-            line += f". {totals.averaged_steps:,} were averaged in the background."
-        else:
-            line += f". All were exact, and waited {format_duration(totals.waited_s)} in total."
+            line += f" {totals.averaged_steps:,} were averaged in the background."
+        if totals.compressed_steps:
+            line += f" {totals.compressed_steps:,} had compressed gradients."
+        if not (totals.averaged_steps or totals.compressed_steps):
+            line += f" All were exact, and waited {format_duration(totals.waited_s)} in total."
         return line + self._describe_slowest()
 
     def _describe_slowest(self) -> str:

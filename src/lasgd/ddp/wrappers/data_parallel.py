@@ -29,7 +29,6 @@ EXACT_ARGUMENTS = (
     "skip_all_reduce_unused_params",
 )
 """With these arguments, DDP reduces gradients in a way that lasgd cannot replace."""
-UNEVEN_INPUTS = "the program uses join() for uneven inputs"
 
 
 class _Base(TorchDDP):
@@ -49,10 +48,10 @@ class DistributedDataParallel(_Base):
 
     Args:
         module: The model. All further arguments of PyTorch's class keep their meaning.
-        mode: "exact" or "averaging" forces that choice, and "auto" measures. The default is the
-            environment variable LASGD_DDP, or else "auto". A program that cannot be averaged, such
-            as one with a sharded optimizer, stays exact in every mode. With "off", this is
-            PyTorch's class.
+        mode: "exact", "compressed" or "averaging" forces that choice, and "auto" measures. The
+            default is the environment variable LASGD_DDP, or else "auto". A program that cannot be
+            averaged, such as one with a sharded optimizer, gets compressed gradients on a slow
+            link, which are the same on all ranks. With "off", this is PyTorch's class.
 
     Raises:
         ConfigurationError: There is no process group, or the ranks have different models, modes
@@ -67,7 +66,7 @@ class DistributedDataParallel(_Base):
         self,
         module: nn.Module,
         *args: Any,
-        mode: Literal["auto", "exact", "averaging", "off"] | None = None,
+        mode: Literal["auto", "exact", "compressed", "averaging", "off"] | None = None,
         **kwargs: Any,
     ):
         chosen = modes.read_mode(mode)
@@ -112,10 +111,16 @@ class DistributedDataParallel(_Base):
         self.process_group = self._reduction.begin_forward()
 
     def join_hook(self, **kwargs: Any) -> Any:
-        """Supports uneven inputs as PyTorch's class does. The run then uses exact DDP."""
-        if self._reduction is not None:
-            self._reduction.wait_exact_for_good(UNEVEN_INPUTS)
+        """Supports uneven inputs as PyTorch's class does. Steps within a join are not averaged."""
+        from lasgd.ddp.wrappers.joins import observe_joins
+
+        observe_joins()
         return super().join_hook(**kwargs)
+
+    def _match_all_reduce_for_bwd_pass(self) -> None:
+        if self._reduction is not None:
+            self._reduction.wait_joined_pass()
+        super()._match_all_reduce_for_bwd_pass()
 
     def register_comm_hook(self, state: object, hook: Callable) -> None:
         """Registers a communication hook as PyTorch's class does. The run then uses exact DDP."""

@@ -18,6 +18,7 @@ from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.pauses import looks
 from lasgd.ddp.wrappers import meshes, named_meshes
+from lasgd.ddp.wrappers.fsdp_compression import CompressedShards
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
 from lasgd.system import devices
@@ -148,6 +149,7 @@ class _ShardedModule:
             part.root = self
         self.root = self
         self._reduction: ShardReduction | None = None
+        self._compressed = CompressedShards()
         self._has_run = False
         self._forward_s = 0.0
         self._stream: Any = None  # of the latest forward pass
@@ -255,8 +257,7 @@ class _ShardedModule:
         # The program may unfreeze parameters, or replace them, as a load with `assign` does.
         if reduction is None or not known.issuperset(entry.sharded_param for entry in trained):
             reduction = self._reduction = self._wait_registered(trained)
-        if any(part._program_hook for part in self._parts):
-            reduction.obstacle = "the program has called set_all_reduce_hook"
+        reduction.has_program_hook = any(part._program_hook for part in self._parts)
         reduction.wait_pass()
         return reduction
 
@@ -264,6 +265,8 @@ class _ShardedModule:
         shards = [entry.sharded_param for entry in entries]
         reduction = ShardReduction(self._grid, self, self._modules, shards)
         reduction.adapter = weakref.ref(self)
+        trained = set(shards)
+        reduction.frozen = [each for each in self.read_shards() if each not in trained]
         reduction.first_forward_s = self._forward_s
         if self._reduction:
             self._reduction.remove_hooks()
@@ -286,6 +289,9 @@ class _ShardedModule:
             gradients.record_stream(devices.current_stream(grid.device))
         if self._scale != 1:
             gradients.mul_(self._scale)
+        if reduction.is_compressed:
+            self.root._compressed.add(reduction, _read_parameters(self._state), gradients, stream)
+            return
         with reduction.coordinator.timer.overlapping(stream):
             if not reduction.is_averaged:
                 dist.all_reduce(gradients.div_(len(grid.ranks)), group=grid.column)

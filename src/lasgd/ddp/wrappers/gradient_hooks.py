@@ -1,10 +1,11 @@
-"""The hooks with which a DDP wrapper reduces its gradients over all ranks, or within its node."""
+"""The hooks with which a DDP wrapper reduces its gradients exactly, compressed, or in its node."""
 
 from __future__ import annotations
 
 import time
 import weakref
 from collections.abc import Callable
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -15,7 +16,6 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.futures import Future
 
 from lasgd.averaging.tensors.flat_layout import is_singular_vector
-from lasgd.ddp.checks.unaveraged import read_buffer
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.ranks.handshake import Handshake
 from lasgd.system import devices
@@ -26,8 +26,8 @@ HAS_HOOK = "the program has registered a communication hook"
 class DdpReduction(Reduction):
     """The hooks of one wrapper. They refer to the wrapper weakly, so that it can be freed.
 
-    No communication hook is registered until averaging begins, so the results are bit-identical to
-    those of plain DDP until then.
+    No communication hook is registered until averaging or compression begins, so the results are
+    bit-identical to those of plain DDP until then.
     """
 
     def __init__(self, wrapper: Any, mode: str, coordinator: Any, handshake: Handshake):
@@ -39,6 +39,7 @@ class DdpReduction(Reduction):
         self.shares_buffers = vars(wrapper).get("forward_sync_buffers")
         if self.shares_buffers is None:  # the attribute had another name before PyTorch 2.13
             self.shares_buffers = wrapper.broadcast_buffers
+        self._frozen = [each for each in wrapper._module_parameters if not each.requires_grad]
         self.wrapper = weakref.proxy(wrapper)
         self._world = wrapper.process_group
         self._group = self._world  # the process group of the current pass
@@ -53,16 +54,19 @@ class DdpReduction(Reduction):
         """Whether lasgd's communication hook has been registered."""
         self._program_hook: Callable[[dist.GradBucket], Future[Tensor]] | None = None
         self._bucket_sums: list[Tensor] = []
+        self._buckets: list[tuple[Tensor, Future[Tensor]]] = []  # that are being compressed
+        self._latest: Tensor | None = None  # the parameter that has got a gradient last
+        self._active_share = 1.0  # of the ranks, if a `join` divides by those that have inputs
 
     @property
     def node_group(self) -> Any:
         """The process group of this node while the coordinator averages this wrapper, else None."""
         return self.coordinator.cluster.node_group if self.is_averaged else None
 
-    def find_obstacle(self) -> str:
-        """Returns why this wrapper cannot be averaged, or ""."""
-        if obstacle := super().find_obstacle():
-            return obstacle
+    def find_need_for_exact(self) -> str:
+        """Returns why this wrapper can be neither averaged nor compressed, or ""."""
+        if reason := super().find_need_for_exact():
+            return reason
         if self._program_hook or self.wrapper._get_ddp_logging_data().get("comm_hook"):
             return HAS_HOOK
         if getattr(self.wrapper, "_use_python_reducer", False):
@@ -72,12 +76,12 @@ class DdpReduction(Reduction):
     def wait_hook_replaced(self, hook: Callable[[dist.GradBucket], Future[Tensor]]) -> None:
         """Lets the program's `hook` reduce the gradients from now on. Collective."""
         self._program_hook = hook
-        self.wait_exact_for_good(HAS_HOOK)
+        self.coordinator.wait_exact_for_good(HAS_HOOK)
+        self._use_group(self._world)
 
-    def wait_exact_for_good(self, reason: str) -> None:
-        """Makes the run exact from now on. Collective."""
-        self.coordinator.wait_exact_for_good(reason)
-        self._use_group(self._world)  # under `join`, a rank reduces without a forward pass
+    def find_frozen(self) -> list[Tensor]:
+        """Returns the parameters that were frozen when DDP broadcast them."""
+        return self._frozen
 
     def find_buffers(self) -> dict[str, tuple[nn.Module, str]]:
         """Returns the buffers that DDP broadcasts, except those that must fit a rank's weights."""
@@ -100,13 +104,10 @@ class DdpReduction(Reduction):
         if torch.is_grad_enabled() and devices.is_capturing(self.device):
             self.coordinator.allow_capture()
             # Events that are recorded in a graph cannot be read, so this pass is not observed.
-            self.expects_pass = self._is_in_pass = False
+            self.expects_pass = self._is_in_pass = self.is_compressed = False
             return self._world
-        buffers = [read_buffer(*place).data for place in self.different_buffers.values()]
-        buffers = [buffer for buffer in buffers if buffer.numel()]
-        if self.node_group and buffers and wrapper.will_sync_module_buffers():
-            wrapper._distributed_broadcast_coalesced(buffers, wrapper.broadcast_bucket_size)
-        group = self.node_group or self._world
+        # The ranks that have run out of inputs answer on the program's own group.
+        group = self._world if self.is_joining else self.node_group or self._world
         if not torch.is_grad_enabled():
             return group
         self._use_group(group)
@@ -133,32 +134,46 @@ class DdpReduction(Reduction):
         comparison = self.coordinator.gradients
         is_sampled = comparison and (comparison.sampled is None or comparison.sampled is parameter)
         if self.expects_pass or backward != self._backward or is_sampled:
+            self._show_gradient(parameter, is_first=backward != self._backward)
             self._backward = backward
-            self._show_gradient(parameter)
+        self._latest = parameter
 
     @torch._disable_dynamo
-    def _show_gradient(self, parameter: Tensor) -> None:
+    def _show_gradient(self, parameter: Tensor, is_first: bool) -> None:
         """Shows a gradient to the coordinator, before DDP sees it."""
         coordinator = self.coordinator
+        if is_first and self._latest is not None and (self.expects_pass or not self._is_in_pass):
+            coordinator.add_backward(self._latest)
         if self.expects_pass:
-            self._wait_pass()
+            self._wait_own_pass(has_inputs=True)
         if not self._is_in_pass:
             return
         coordinator.timer.watch_backward()
         if coordinator.gradients:
             coordinator.gradients.add_gradient(parameter, parameter.grad)
 
-    def _wait_pass(self) -> None:
-        self.expects_pass = False
+    def wait_joined_pass(self) -> None:
+        """Takes part in a pass of the other ranks, because this one has run out of inputs."""
+        self.expects_pass = True
+        with torch.enable_grad():
+            self.begin_forward()
+        self._wait_own_pass(has_inputs=False)
+
+    def _wait_own_pass(self, has_inputs: bool) -> None:
         self._is_in_pass = True
         # A gradient hook has the stream on which DDP was created, which need not be the loop's.
         with devices.use_stream(self.device, self._stream):
-            self.coordinator.wait_pass(self, self.coordinator.timer)
-        # DDP has seen no gradient yet, so even this pass is exact if averaging has just ended.
+            self.wait_pass()
+        # DDP has seen no gradient yet, so even this pass is safe if averaging has just ended.
         self._use_group(self.node_group or self._world)
-        if self.node_group and not self.has_hook:
+        if (self.node_group or self.is_compressed) and not self.has_hook:
             self.has_hook = True
             dist._register_comm_hook(self.wrapper.reducer, self, DdpReduction._reduce)
+        self._active_share = 1.0
+        # DDP leaves the division to a hook.
+        if self.has_hook and self.is_joining and not self.wrapper._divide_by_initial_world_size:
+            cluster = self.coordinator.cluster
+            self._active_share = fmean(cluster.wait_gathered("its inputs", has_inputs, bool))
 
     @torch._disable_dynamo
     def _reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
@@ -172,8 +187,39 @@ class DdpReduction(Reduction):
             return self._program_hook(bucket)
         if self._group.size() == 1:
             return noop_hook(None, bucket)
-        with self.coordinator.timer.waiting():  # lasgd's backend completes the all-reduce here
-            return allreduce_hook(self._group, bucket)
+        if self._active_share != 1:
+            bucket.buffer().div_(self._active_share)
+        if self.is_compressed and not bucket.buffer().is_sparse:
+            future = self._submit(bucket)
+        else:
+            with self.coordinator.timer.waiting():  # lasgd's backend completes the all-reduce here
+                future = allreduce_hook(self._group, bucket)
+        if self._buckets and bucket.is_last():
+            self._wait_compressed()
+        return future
+
+    def _submit(self, bucket: dist.GradBucket) -> Future[Tensor]:
+        """Reduces a bucket within the node, whose leader then sends it in the background."""
+        cluster = self.coordinator.cluster
+        node_size = cluster.node_group.size()
+        if node_size > 1:
+            dist.all_reduce(bucket.buffer().div_(node_size), group=cluster.node_group)
+        if cluster.rank in cluster.leaders:
+            weight = node_size / self._world.size()
+            self.coordinator.safe.submit(self, bucket.gradients(), weight)
+        self._buckets.append((bucket.buffer(), Future()))
+        return self._buckets[-1][1]
+
+    def _wait_compressed(self) -> None:
+        """Completes all buckets. No collective of the program's backend leaves this thread."""
+        cluster = self.coordinator.cluster
+        buckets, self._buckets = self._buckets, []
+        with self.coordinator.timer.waiting():
+            self.coordinator.safe.wait()
+            for values, future in buckets:
+                if cluster.node_group.size() > 1:
+                    dist.broadcast(values, group=cluster.node_group, group_src=0)
+                future.set_result(values)
 
     def _wait_overflow_shared(self, bucket: dist.GradBucket) -> None:
         """Makes a GradScaler skip the step on all ranks if any rank overflows, as under DDP."""

@@ -16,7 +16,7 @@ from lasgd.errors import unknown_name_error
 from lasgd.system.output import report
 from lasgd.system.user_input import read_choice
 
-MODES = ("auto", "exact", "averaging", "off")
+MODES = ("auto", "exact", "compressed", "averaging", "off")
 IS_OFF = 'the mode is "off"'
 NOT_DATA_PARALLEL = (
     "the program has not used DistributedDataParallel, fully_shard or DeepSpeed so far. Unless it "

@@ -16,6 +16,7 @@ from torch import Tensor
 from lasgd.averaging.round_options import RoundOptions
 from lasgd.averaging.update_rule import families
 from lasgd.ddp.checks.norms import scale_returned_norms
+from lasgd.ddp.choice.bits import read_bits
 from lasgd.ddp.choice.coordinator import Coordinator
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import Handshake
@@ -41,7 +42,7 @@ REPLICAS_HINT = (
     "the machines have trained slightly different weights. The model is their mean whenever the "
     "program evaluates or saves it, but what a rank derives from its own weights, such as a moving "
     "average, still differs. If that has failed the assertion, broadcast the value from rank 0, or "
-    "set LASGD_DDP=exact"
+    "set LASGD_DDP=compressed, which gives all ranks one model"
 )
 
 _coordinators: dict[Any, Coordinator] = {}
@@ -58,10 +59,11 @@ def wait_connected(
     # A misspelled variable is refused now, even if the run will stay exact.
     families.read_variable()
     config = RoundOptions()
+    bits = read_bits()
     coordinator = _coordinators.get(dist.group.WORLD)
     if coordinator:
         coordinator.wait_wrapper()
-    handshake.wait_compared(mode, config.wire, tensors)
+    handshake.wait_compared(mode, config.wire, bits, tensors)
     return coordinator or _wait_coordinator(handshake)
 
 
@@ -93,7 +95,7 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Dd
 def wait_ended() -> None:
     """Prints the summary and disconnects.
 
-    Raises PeerError if other ranks are still training, and ConfigurationError after a wrong sum.
+    Raises PeerError if other ranks are still training.
     """
     while _coordinators:
         _, coordinator = _coordinators.popitem()
@@ -109,7 +111,6 @@ def wait_ended() -> None:
         if isinstance(error, AssertionError) and monitor.totals.averaged_steps:
             report(REPLICAS_HINT)
         coordinator.wait_closed(_describe_exit(coordinator.cluster.rank, error))
-        coordinator.last_check()
 
 
 def current_coordinator() -> Coordinator:

@@ -151,7 +151,7 @@ def _wait_new_grid(device: torch.device, shards: int, needs_same_shards: bool) -
     cluster = coordinator.cluster
     sizes = [len(node) for node in cluster.nodes]
     # To average on one machine, each rank would hold a whole replica.
-    if cluster.is_one_machine and (mode != "averaging" or needs_same_shards):
+    if cluster.is_one_machine and (mode in ("auto", "exact") or needs_same_shards):
         return modes.report_unchanged("all ranks are on one machine")
     if len(set(sizes)) > 1:
         return modes.report_unchanged(
@@ -201,6 +201,9 @@ class ShardReduction(Reduction):
         self.gradient_bytes = round(self.gradient_bytes * grid.row_size * share)
         self.obstacle = ""
         """Why the adapter cannot let these shards be averaged."""
+        self.has_program_hook = False
+        self.frozen: list[Tensor] = []
+        """This rank's part of the model's other weights."""
         self.adapter: weakref.ref[Any] | None = None
         self._comparison: Any = None
         self._is_check_due = False
@@ -211,6 +214,20 @@ class ShardReduction(Reduction):
     def find_obstacle(self) -> str:
         """Returns why these shards cannot be averaged, or ""."""
         return super().find_obstacle() or self.obstacle
+
+    def find_need_for_exact(self) -> str:
+        """Returns why these shards can be neither averaged nor compressed, or ""."""
+        if self.has_program_hook:
+            return "the program has called set_all_reduce_hook"
+        return super().find_need_for_exact()
+
+    def find_frozen(self) -> list[Tensor]:
+        """Returns `frozen`."""
+        return self.frozen
+
+    def submit(self, gradients: Iterable[Tensor]) -> None:
+        """Begins to replace `gradients` with their compressed mean over the machines."""
+        self.coordinator.safe.submit(self, gradients, 1 / len(self.grid.ranks))
 
     def read_drifting(self) -> set[Tensor]:
         """Returns the shards in which the replicas may differ."""
@@ -244,15 +261,15 @@ class ShardReduction(Reduction):
             self.first_forward_s = time.perf_counter()
 
     def wait_pass(self) -> None:
-        """Lets the coordinator switch between exact steps and averaging. Collective."""
-        self.expects_pass = False
+        """Lets the coordinator choose how this pass is reduced. Collective."""
         # Weights that the first machine keeps overwriting would learn nothing from the others.
         self._distributing_passes = (self._distributing_passes + 1) * self.grid.has_distributed
         self.grid.has_distributed = False
         if self._distributing_passes >= MAX_DISTRIBUTING_PASSES:
             self.obstacle = "the program distributes tensors from its first rank in every step"
         self.coordinator.begin_forward(self)
-        self.coordinator.wait_pass(self, self.coordinator.timer)
+        self.coordinator.add_backward(self.parameters[0])
+        super().wait_pass()
         self.has_drifted |= self.is_averaged
         self._is_check_due = True
 

@@ -344,6 +344,8 @@ class _ZeroHooks:
         grid.check.add(self)
         trained = [each for each in engine.module.parameters() if each.requires_grad]
         self._reduction.compare_gradients({each: each for each in trained})
+        frozen = (each for each in engine.module.parameters() if not each.requires_grad)
+        self._reduction.frozen = [getattr(each, "ds_tensor", each) for each in frozen]
         engine.module.register_forward_pre_hook(CopySafeHook(self._before_forward))
         replace(zero, "step", lambda _: self._step)
         if engine.fp16_enabled():
@@ -398,7 +400,11 @@ class _ZeroHooks:
     def _wait_mean_gradients(self) -> None:
         zero = self._zero
         gradients = list(self._read_gradients())
-        wait_mean(gradients, self._grid, keeps_dtype=True)
+        if self._reduction.is_compressed:
+            self._reduction.submit(gradients)
+            self._reduction.coordinator.safe.wait()
+        else:
+            wait_mean(gradients, self._grid, keeps_dtype=True)
         if not self._is_offloaded:
             return
         # ZeRO has already taken a norm for each parameter, and uses the sum of their squares.

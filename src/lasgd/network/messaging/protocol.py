@@ -18,7 +18,7 @@ from msgspec import Meta
 
 from lasgd.errors import ConfigurationError, MalformedMessageError, escape_controls
 
-PROTOCOL_VERSION = 38
+PROTOCOL_VERSION = 39
 """The version of the wire format, which must be equal in all processes of a run.
 tests/test_wire_format.py fails when the version has to be raised."""
 
