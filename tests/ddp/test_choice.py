@@ -6,9 +6,12 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from lasgd.ddp.checks.lockstep import IterationTimes
-from lasgd.ddp.choice.decision import TRANSITIONS, Choice, Event, State
-from lasgd.errors import InternalError
+from lasgd.ddp.checks.lockstep import MAX_LEAD, IterationTimes
+from lasgd.ddp.choice import bits
+from lasgd.ddp.choice.bits import BitsChoice
+from lasgd.ddp.choice.decision import TRANSITIONS, TRIAL_ITERATIONS, Choice, Event, State
+from lasgd.ddp.choice.lead import Lead
+from lasgd.errors import ConfigurationError, InternalError
 
 COST_S = 0.002
 
@@ -68,10 +71,9 @@ def test_a_slow_rank_and_pauses_and_outages_are_no_reason_to_average():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_ranks_that_wait_for_each_other_in_turn_are_averaged_for_good(seed):
+def test_ranks_that_wait_for_each_other_in_turn_are_no_reason_to_average(seed):
     generator = random.Random(seed)
-    switches = find_switches(lambda _: generator.choices([0.03, 0.15], [85, 15], k=2), lambda _: 0)
-    assert len(switches) == 1
+    assert not find_switches(lambda _: generator.choices([0.03, 0.15], [85, 15], k=2), lambda _: 0)
 
 
 def test_averaging_that_is_no_faster_ends_and_is_tried_again_ever_later_or_for_longer_waits():
@@ -111,9 +113,9 @@ def test_every_state_can_lead_to_averaging_and_an_illegal_event_changes_nothing(
             reached |= {target for state in reached for target in TRANSITIONS[state].values()}
         assert reached == set(State)
     choice = Choice()
-    with pytest.raises(InternalError, match="faster in the state exact"):
+    with pytest.raises(InternalError, match="faster in the state safe"):
         choice.move(Event.FASTER)
-    assert choice.state is State.EXACT
+    assert choice.state is State.SAFE
 
 
 @pytest.mark.parametrize(
@@ -135,3 +137,86 @@ def test_an_all_reduce_that_the_backward_pass_hides_is_left_alone(
     is_at_once = choice.next_event(is_forced=False) is Event.WAITS
     wait_s = max(0.0, all_reduce_s - 2 * compute_s / 3)
     assert (is_at_once or bool(find_switches(equal(compute_s), lambda _: wait_s))) == averages
+
+
+# The bits of the safe state
+
+
+@pytest.mark.parametrize(
+    ("transfer_s", "wait_s", "element_bits", "expected"),
+    [
+        (0.05, 0.05, 32, 0),
+        (0.6, 0.05, 32, 0),
+        (0.3, 0.3, 32, 8),
+        (0.3, 0.3, 16, 4),
+        (2.0, 1.4, 32, 8),
+        (10.0, 9.4, 32, 4),
+    ],
+)
+def test_the_gradients_get_the_most_bits_that_wait_little(
+    transfer_s, wait_s, element_bits, expected
+):
+    choice = BitsChoice()
+    choice.add_iteration([IterationTimes(1 + wait_s, wait_s, "exact")])
+    choice.begin(transfer_s, wait_s, element_bits)
+    assert choice.bits == expected
+
+
+@pytest.mark.parametrize(("compressed_s", "expected"), [(1.2, 4), (1.3, 0)])
+def test_compression_gets_fewer_bits_if_it_waits_and_ends_if_it_is_no_faster(
+    compressed_s, expected
+):
+    choice = BitsChoice()
+    choice.add_iteration([IterationTimes(1.3, 0.3, "exact")])
+    choice.begin(0.3, 0.3, 32)
+    choice.follow(is_waiting=False)
+    assert choice.bits == 8
+    for _ in range(TRIAL_ITERATIONS):
+        choice.add_iteration([IterationTimes(compressed_s, compressed_s - 1, "compressed")])
+    choice.follow(is_waiting=True)
+    choice.begin(10.0, 10.0, 32)
+    assert choice.bits == expected
+
+
+@pytest.mark.parametrize(("text", "expected"), [("", 0), ("8", 8), (" 4\r", 4)])
+def test_the_bits_are_read_as_people_type_them(monkeypatch, text, expected):
+    monkeypatch.setenv(bits.VARIABLE, text)
+    assert bits.read_bits() == expected
+
+
+def test_other_bits_are_refused_with_the_valid_ones(monkeypatch):
+    monkeypatch.setenv(bits.VARIABLE, "4.5")
+    with pytest.raises(ConfigurationError, match="4 or 8"):
+        bits.read_bits()
+
+
+# The lead
+
+
+def find_leads(latency_steps: Callable[[int], float], passes: int) -> list[int]:
+    """Returns the lead at each pass of two equally fast nodes."""
+    lead = Lead()
+    leads = []
+    for index in range(passes):
+        ratio = max(0.0, latency_steps(index) - lead.passes) / (lead.passes + 1)
+        lead.add_pass([ratio, ratio])
+        leads.append(lead.passes)
+    return leads
+
+
+@pytest.mark.parametrize(
+    ("latency_steps", "expected"), [(0.01, 0), (0.3, 1), (1.5, 2), (3.9, 4), (50, MAX_LEAD)]
+)
+def test_the_lead_soon_covers_the_latency_and_no_more(latency_steps, expected):
+    assert set(find_leads(lambda _: latency_steps, 400)[10:]) == {expected}
+
+
+def test_the_lead_shrinks_after_the_latency_has_fallen():
+    assert find_leads(lambda index: 1.5 * (index < 100), 2000)[-1] == 0
+
+
+def test_waiting_for_a_slower_node_is_no_reason_to_lead():
+    lead = Lead()
+    for index in range(100):
+        lead.add_pass([2.0, 0.0][:: 1 - 2 * (index % 2)])
+    assert lead.passes == 0

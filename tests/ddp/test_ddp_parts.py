@@ -27,6 +27,8 @@ from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.ddp.reporting.monitor import Monitor
 from lasgd.ddp.wrappers import modes
 
+EXACT = SimpleNamespace(wire_bits=0.0, bytes_sent=0)
+
 
 def test_a_missing_process_group_is_explained():
     with pytest.raises(lasgd.ConfigurationError, match="init_process_group first"):
@@ -135,7 +137,7 @@ def test_a_blocking_collective_of_the_program_is_timed_until_it_is_complete(monk
     ],
 )
 def test_the_time_is_divided_by_its_causes_and_a_large_one_gets_its_remedy(nodes, shares, remedy):
-    monitor = Monitor([[0], [4]], is_speaker=False)
+    monitor = Monitor([[0], [4]], is_speaker=False, safe=EXACT)
     monitor.add_times([IterationTimes(9.0, 8.0, "exact")] * 2)
     monitor.add_times(
         [IterationTimes(1.0, wait_s, "averaged", Overheads(*rest)) for wait_s, *rest in nodes]
@@ -189,7 +191,7 @@ def test_the_rounds_have_the_whole_link_during_a_pause_and_their_share_afterward
 def test_a_line_is_printed_every_five_minutes(monkeypatch, capsys):
     now_s = 1.0
     monkeypatch.setattr("lasgd.ddp.reporting.monitor.time.perf_counter", lambda: now_s)
-    monitor = Monitor([[0], [1]], is_speaker=True)
+    monitor = Monitor([[0], [1]], is_speaker=True, safe=EXACT)
     monitor.start_clock()
     for _ in range(350):
         now_s += 2.0
@@ -199,7 +201,7 @@ def test_a_line_is_printed_every_five_minutes(monkeypatch, capsys):
 
 
 def describe_run(computed_s: np.ndarray) -> str:
-    monitor = Monitor([[rank] for rank in range(computed_s.shape[1])], is_speaker=False)
+    monitor = Monitor([[rank] for rank in range(computed_s.shape[1])], is_speaker=False, safe=EXACT)
     for row in computed_s:
         monitor.add_times([IterationTimes(row.max(), row.max() - own, "exact") for own in row])
     return monitor.describe_run()

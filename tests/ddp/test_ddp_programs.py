@@ -31,7 +31,7 @@ def assert_averaged(first: Rank, reference: Rank) -> None:
     assert first.result["loss"] < 1.05 * reference.result["loss"]
     assert first.result["random"] == reference.result["random"]  # the seeds are the program's
     assert "averaging in the background" in first.output
-    assert "exact DDP" not in first.output
+    assert not re.search("exact DDP|with gradients of", first.output)
 
 
 @pytest.mark.parametrize(
@@ -86,13 +86,12 @@ def test_the_time_that_ddp_waits_for_a_slow_rank_is_measured(run):
     assert fast["lasgd/waited_s"] - slow["lasgd/waited_s"] == pytest.approx(200 * 0.02, rel=0.5)
 
 
-def test_all_ranks_use_the_learning_rate_of_rank_0_with_one_warning(run):
+def test_learning_rates_that_differ_end_the_averaging_and_all_ranks_use_those_of_rank_0(run):
     first, second = run("own_learning_rate")
     assert second.result["loss"] < 1.05 * run("plain", None)[0].result["loss"]
-    assert "196 were averaged" in first.output
-    assert first.output.count("learning rates") == second.output.count("learning rates") == 1
+    assert first.output.count("values of 'lr' have come to differ") == 1
     assert second.result["rates"] == pytest.approx(first.result["rates"])
-    assert first.result["rates"][0] > 0.009
+    assert first.result["digest"] == second.result["digest"]
 
 
 @pytest.mark.parametrize("machines", [(0, 1), (0, 0, 1, 1)])
@@ -117,7 +116,7 @@ def test_a_parameter_that_ddp_does_not_synchronize_is_left_as_it_is(run):
 def test_buffers_get_what_ddp_gives_them(run):
     ranks = run("buffers")
     assert [rank.result["total"] for rank in ranks] == [60, 61]
-    assert "'total' differ" in ranks[0].output and "exact DDP" not in ranks[0].output
+    assert "such as 'total', have come to differ" in ranks[0].output
 
 
 def test_averaging_begins_soon_after_the_link_has_become_slow(run):
@@ -129,7 +128,9 @@ def test_averaging_begins_soon_after_the_link_has_become_slow(run):
 
 def test_averaging_that_is_no_faster_ends_with_equal_weights(run):
     first, second = run("short", AVERAGING_S="0.2")
-    assert re.search("continuing as exact DDP.*averaged steps were no faster", first.output)
+    assert re.search(
+        "continuing as DDP with gradients.*averaged steps were no faster", first.output
+    )
     assert first.result == second.result
 
 
@@ -215,7 +216,7 @@ def test_a_step_on_cuda_does_not_synchronize_and_the_memory_is_released(run):
 
 def test_a_node_has_the_timeout_of_the_program(run):
     for rank in run("long_evaluation", machines=(0, 0, 1, 1)):
-        assert rank.result and "exact DDP" not in rank.output
+        assert rank.result and "continuing as" not in rank.output
 
 
 def test_a_node_of_one_rank_creates_no_process_group(run):
@@ -236,13 +237,11 @@ def test_a_deleted_model_is_freed_and_its_rounds_end(run):
         ("sgd_with_batch_norm", {"link": FAST, "machines": (0, 1, 2)}, "would save little"),
         ("plain", {"LASGD_DDP": "exact"}, 'the mode is "exact"'),
         ("plain", {"machines": (0, 0)}, "on one machine"),
-        ("sharded_optimizer", {}, "ZeroRedundancyOptimizer"),
-        ("sharded_optimizer", {"LASGD_DDP": "averaging"}, "ZeroRedundancyOptimizer"),
-        ("communicating_optimizer", {}, "communicates in its step"),
-        ("unknown_optimizer", {}, "LASGD_OPTIMIZER_FAMILY=Adamax=FAMILY"),
-        ("foreign_optimizer", {"link": "1e5"}, "no torch.optim.Optimizer"),
+        ("sharded_optimizer", {"link": FAST, "LASGD_DDP": "averaging"}, "ZeroRedundancyOptimizer"),
+        ("unknown_optimizer", {"link": FAST}, "would save little"),
         ("own_hook", {}, "communication hook"),
-        ("uneven_inputs", {}, "uneven inputs"),
+        ("own_hook", {"LASGD_DDP": "compressed"}, "communication hook"),
+        ("uneven_inputs", {"link": FAST}, "would save little"),
     ],
 )
 def test_an_exact_run_is_bit_identical_to_ddp_and_says_why(run, name, options, reason):
@@ -253,26 +252,51 @@ def test_an_exact_run_is_bit_identical_to_ddp_and_says_why(run, name, options, r
     assert reason in line
 
 
+@pytest.mark.parametrize(
+    ("name", "options", "reason"),
+    [
+        ("sharded_optimizer", {}, "ZeroRedundancyOptimizer"),
+        ("communicating_optimizer", {}, "communicates in its step"),
+        ("unknown_optimizer", {"machines": (0, 0, 1, 2)}, "LASGD_OPTIMIZER_FAMILY=Adamax=FAMILY"),
+        ("foreign_optimizer", {"link": "1e5"}, "no torch.optim.Optimizer"),
+        ("uneven_inputs", {}, "uneven inputs"),
+    ],
+)
+def test_a_program_that_cannot_be_averaged_gets_compressed_gradients(run, name, options, reason):
+    first, *others = run(name, **options)
+    reference = run(name, None, options.get("machines", (0, 1)))[0]
+    assert all(other.result == first.result for other in others)
+    assert first.result["loss"] < 1.05 * reference.result["loss"]
+    assert first.result["random"] == reference.result["random"]
+    (line,) = re.findall("using .*", first.output)
+    assert "with gradients of 4.5 bits" in line and reason in line
+
+
 @pytest.mark.parametrize("machines", [(0, 1), (0, 0, 1, 1)])
-def test_unlike_data_continues_as_exact_ddp(run, machines):
+def test_unlike_data_continues_with_one_gradient(run, machines):
     ranks = run("unlike_data", machines=machines)
     assert ranks[0].result == ranks[-1].result
     assert ranks[0].result["loss"] < 1.05 * run("unlike_data", None, machines)[0].result["loss"]
-    assert re.search("continuing as exact DDP.*same direction\n.*unlike data", ranks[0].output)
+    assert re.search(
+        "continuing as DDP with gradients.*same direction\n.*unlike data", ranks[0].output
+    )
 
 
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("skipped_step", "continuing as exact DDP.*keep skipping optimizer steps"),
-        ("skipped_step_with_state_in_groups", "continuing as exact DDP.*keep skipping"),
-        ("optimizer_that_communicates_later", "continuing as exact DDP.*communicates"),
-        ("manual_updates", "continuing as exact DDP.*no optimizer has stepped"),
-        ("body_updated_by_hand", "continuing as exact DDP.*keep changing"),
-        ("master_copy_of_one_layer", "using exact DDP.*master copies"),
+        ("skipped_step", "continuing as DDP with gradients.*keep skipping optimizer steps"),
+        ("skipped_step_with_state_in_groups", "continuing as DDP with gradients.*keep skipping"),
+        ("optimizer_that_communicates_later", "continuing as DDP with gradients.*communicates"),
+        ("manual_updates", "continuing as DDP with gradients.*no optimizer has stepped"),
+        (
+            "body_updated_by_hand",
+            "continuing as DDP with gradients.*frozen weights have come to differ",
+        ),
+        ("master_copy_of_one_layer", "using DDP with gradients.*master copies"),
         (
             "unlike_data_with_an_unused_head",
-            "continuing as exact DDP.*same direction\n.*unlike data",
+            "continuing as DDP with gradients.*same direction\n.*unlike data",
         ),
         ("exact_beside_another_wrapper", "All were exact"),
     ],

@@ -65,33 +65,35 @@ def test_taking_the_address_of_a_shard_reads_no_values(run):
     assert [rank.result for rank in run("addresses_of_unallocated_shards")] == [{"address": 0}] * 2
 
 
-@smoke
-def test_an_untraceable_sum_of_shards_that_recurs_in_averaged_steps_is_stopped(run):
-    for rank in run("reads_shards_now_and_then", SUMS_IT="1"):
+@pytest.mark.parametrize("interval", [pytest.param("25", marks=smoke), "5"])
+def test_an_untraceable_sum_of_shards_stops_before_its_first_use(run, interval):
+    for rank in run("reads_shards_now_and_then", SUMS_IT="1", READS_EVERY=interval):
         assert rank.code == 1 and "a sum of Python numbers that lasgd cannot trace" in rank.output
+        assert "has summed" not in rank.output
 
 
-@pytest.mark.parametrize("steps", [pytest.param("140", marks=smoke), "25"])
-def test_a_first_reading_that_only_an_untraceable_sum_follows_stops_that_step(run, steps):
-    for rank in run("reads_shards_now_and_then", SUMS_IT="1", READS_EVERY="25", STEPS=steps):
-        assert rank.code == 1 and "that sum has counted each machine" in rank.output
-        assert rank.output.count("has summed") == 1
-
-
-def test_a_sum_of_norms_from_several_steps_is_stopped(run):
-    for rank in run("accumulates_norms_of_shards"):
-        assert rank.code == 1 and "a sum of Python numbers that lasgd cannot trace" in rank.output
-
-
-def test_a_loss_may_be_summed_before_the_squares_that_were_read_from_shards(run):
-    for rank in run("reads_shards_now_and_then", READS_EVERY="25", ALSO_SQUARES="1", STEPS="40"):
-        assert rank.code == 0 and rank.result["is_averaging"]
-
-
-def test_averaging_resumes_once_an_exact_step_has_cleared_a_sum(run):
+def test_a_program_whose_readings_lose_their_mark_gets_one_model_and_may_sum_its_loss(run):
     first, second = run("reads_shards_now_and_then")
-    assert first.output.count("only an exact step can show") == 1
-    assert first.result["is_averaging"] and second.result["is_averaging"]
+    assert first.output.count("with float(), NumPy or compiled code") == 1
+    assert first.result == second.result
+
+
+def test_a_sum_of_norms_from_several_averaged_steps_is_right(run):
+    for rank in run("accumulates_norms_of_shards"):
+        assert rank.result["ratios"] == pytest.approx([1] * 8) and rank.result["averaged"] > 70
+
+
+@on_both_layouts
+def test_no_value_is_changed_or_stopped_because_it_equals_a_number_from_shards(run, machines):
+    for rank in run("ordinary_readers", machines=machines):
+        assert (rank.result["changed"], rank.result["sums"]) == (0, 240)
+        assert rank.result["averaged"] > 50
+
+
+@smoke
+def test_pytorch_still_recognizes_its_constructors_and_loads_a_marked_number(run):
+    expected = {"device": "meta", "sums": [2, 2], "is_scaled": True, "is_saved": True}
+    assert [rank.result for rank in run("uses_constructors", MODERATE)] == [expected] * 2
 
 
 def test_compiled_and_fused_optimizers_on_shards_have_the_plain_loss_and_graphs(run):
@@ -138,7 +140,7 @@ def test_one_element_in_which_the_machines_should_not_differ_is_repaired(run, ma
     [
         ("projected_weights", "distributes tensors from its first rank"),
         ("rolls_back_to_own_replica", "the weights of the ranks differ"),
-        ("without_a_matrix", "continuing as exact DDP.*no dense gradient in common"),
+        ("without_a_matrix", "continuing as .*no dense gradient in common"),
     ],
 )
 def test_a_program_that_must_not_be_averaged_ends_with_one_model(run, name, message):
@@ -169,13 +171,13 @@ def test_only_one_machine_writes_to_node_local_storage_that_is_shared(run):
     assert (first.result["rank"], second.result["rank"]) == (0, 1)
 
 
-# A return to exact steps
+# A return to the safe state
 
 
 @pytest.mark.parametrize("optimizer", [pytest.param("Adagrad", marks=smoke), "AdamW"])
-def test_a_return_to_exact_steps_keeps_the_state_of_the_optimizer(run, optimizer):
+def test_a_return_to_the_safe_state_keeps_the_state_of_the_optimizer(run, optimizer):
     first, second = run("returns_to_exact_steps", OPTIMIZER=optimizer)
-    assert "continuing as exact" in first.output
+    assert "continuing as" in first.output
     assert first.result["steps"] == [306]
     assert first.result["state"] == second.result["state"]
     assert first.result["loss"] < 1.1 * first.result["before"]
@@ -225,7 +227,7 @@ def test_a_rank_that_leaves_out_its_clipping_does_not_block_the_others(run):
 
 
 @smoke
-def test_a_program_that_skips_steps_by_its_own_norm_becomes_exact(run):
+def test_a_program_that_skips_steps_by_its_own_norm_leaves_the_averaging(run):
     threshold = 1.05 * max(run("skips_by_norm", None, BY_HAND="1")[0].result["norms"])
     first, _ = run("skips_by_norm", BY_HAND="1", THRESHOLD=str(threshold))
     assert "without their optimizer step" in first.output
@@ -243,7 +245,7 @@ def test_a_program_that_skips_steps_by_its_own_norm_becomes_exact(run):
 )
 def test_ranks_in_different_collectives_are_named(run, kind, message):
     for rank in run("mismatched_collectives", KIND=kind):
-        assert rank.code == 1 and message in rank.output and "LASGD_DDP=exact" in rank.output
+        assert rank.code == 1 and message in rank.output and "LASGD_DDP=compressed" in rank.output
 
 
 def test_messages_and_a_slow_rank_are_no_mismatch(run):

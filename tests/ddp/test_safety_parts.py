@@ -1,16 +1,19 @@
 """The checks of the drop-in that need no second rank."""
 
 import copy
+import io
+import json
+import math
 import random
 from types import SimpleNamespace
 
 import pytest
 import torch
 
-from lasgd.ddp.checks import marks
-from lasgd.ddp.checks.lockstep import Position, Status, find_conflict
+from lasgd.ddp.checks import marks, number_hooks
+from lasgd.ddp.checks.lockstep import Position, Status, find_conflict, has_overtaken
 from lasgd.ddp.checks.norms import FIRST_PAUSE_STEPS, NormRatios, SkipWatch
-from lasgd.ddp.checks.shard_numbers import ShardNumbers
+from lasgd.ddp.checks.shard_numbers import Number, mark_number
 from lasgd.ddp.choice import equalizing
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.ranks.handshake import MAX_PROBE_BYTES, Handshake
@@ -78,9 +81,10 @@ def test_a_rank_that_never_had_a_gradient_gets_the_first_ranks_entries():
 def shard(monkeypatch):
     owner = SimpleNamespace(
         share=lambda value, power=1: value * 0.25**power,
-        add_number=lambda *_: None,
-        replace_number=lambda number: number,
+        mark_result=lambda function, tensor, result: result,
+        add_marked=lambda number: None,
     )
+    monkeypatch.setattr(Number, "observer", owner, raising=False)
     monkeypatch.setattr(marks.Marked, "owner", owner, raising=False)
     return marks.marked_view(torch.tensor([3.0, 4.0]))
 
@@ -132,16 +136,24 @@ def test_a_marked_tensor_is_copied_and_printed_like_a_plain_one(shard):
     assert f"{shard} {shard.norm():.1f}" == "tensor([3., 4.]) 5.0"
 
 
-def test_a_loss_is_not_mistaken_for_a_number_from_shards():
-    generator = random.Random(0)
-    for _ in range(200):
-        numbers = ShardNumbers()
-        norms = [generator.random() for _ in range(6)]
-        for norm in norms:
-            numbers.add("item", norm, norm / 2)
-        own = torch.tensor(sum(each**2 for each in norms)).item()
-        loss = 6 * generator.random()
-        assert numbers.replace([own, loss, 48]) == [pytest.approx(own / 4), loss, 48]
+def test_arithmetic_passes_the_plain_value_of_a_number_on(shard):
+    number = sum(2 * abs(-mark_number(each, each / 2)) ** 2 for each in (3.0, 4.0)) / 5 - 1
+    assert (number, number.plain_value) == (9, 1.5)
+    size = math.prod([mark_number(6, 3), 4])
+    assert (size, size.plain_value) == (24, 12) and isinstance(size, int)
+    assert type(size / size) is float
+
+
+def test_a_marked_number_is_stored_and_printed_like_a_plain_one(shard, monkeypatch):
+    monkeypatch.setattr(
+        torch.serialization, "_save", number_hooks._saving(torch.serialization._save)
+    )
+    numbers = [mark_number(6, 3), mark_number(0.5, 0.25)]
+    assert json.dumps(numbers) == str(copy.deepcopy(numbers)) == "[6, 0.5]"
+    file = io.BytesIO()
+    torch.save(numbers, file)
+    file.seek(0)
+    assert [(each, type(each)) for each in torch.load(file)] == [(6, int), (0.5, float)]
 
 
 # The order of collectives
@@ -158,11 +170,12 @@ def test_no_two_positions_in_one_sequence_are_in_conflict():
         positions.append(latest._replace(**changes))
     for first in positions:
         assert not any(find_conflict({0: first, 1: each}, ["world", "other"]) for each in positions)
+        assert not any(has_overtaken(first, each, ["world", "other"]) for each in positions)
 
 
 def test_only_the_groups_that_two_ranks_share_are_compared():
-    positions = {0: Position(1, 5, {"node": (9, "allreduce")}), 1: Position(1, 6, {})}
-    assert find_conflict(positions, ["node"]) and not find_conflict(positions, ["world"])
+    positions = Position(1, 6, {}), Position(1, 5, {"node": (9, "allreduce")})
+    assert has_overtaken(*positions, ["node"]) and not has_overtaken(*positions, ["world"])
 
 
 # Norms and skips
@@ -192,7 +205,8 @@ def count_exact_steps(is_skipped, passes_per_step=lambda step: 1, has_overflowed
     for step in range(600):
         is_averaging = not watch.problem
         exact_steps += not is_averaging
-        for _ in range(passes_per_step(step)):
+        for index in range(passes_per_step(step)):
+            watch.add_backward(torch.ones(1) if index else torch.zeros(1))
             watch.add_pass(is_averaging)
         if not is_skipped(step, is_averaging):
             watch.add_step(is_averaging)
@@ -210,6 +224,11 @@ def test_rare_skips_and_overflows_end_no_averaging():
     assert count_exact_steps(lambda step, _: step % 4 == 3, has_overflowed=True) == 0
 
 
-def test_skips_that_exact_steps_have_too_and_a_longer_accumulation_cost_few_exact_steps():
+def test_skips_that_exact_steps_have_too_cost_few_exact_steps():
     assert count_exact_steps(lambda step, _: step % 4 == 3) < 30
-    assert count_exact_steps(lambda *_: False, lambda step: 1 + step // 200) < 30
+
+
+def test_an_accumulation_that_varies_is_no_skip():
+    generator = random.Random(0)
+    assert count_exact_steps(lambda *_: False, lambda step: 1 + step // 200) == 0
+    assert count_exact_steps(lambda *_: False, lambda _: generator.choice([1, 1, 2, 4])) == 0

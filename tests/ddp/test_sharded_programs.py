@@ -25,7 +25,7 @@ needs_spmd_types = pytest.mark.skipif(
 
 PROGRAMS = Path(__file__).parents[1] / "support" / "sharded_programs.py"
 FIRST_LINE = "lasgd: each machine holds one replica of the model, sharded over its 2 ranks"
-FALLBACK = "continuing as exact hybrid sharding"
+FALLBACK = "continuing as hybrid sharding with gradients of 4.5 bits"
 
 
 @pytest.fixture

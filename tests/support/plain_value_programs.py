@@ -6,12 +6,16 @@
 import copy
 import io
 import itertools
+import json
 import math
 import os
+import random
 import sys
 import time
+import warnings
 from types import SimpleNamespace
 
+import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
@@ -99,9 +103,16 @@ def sums_of_shards():
     sums["per layer"] = summed(torch.tensor([(each < 0).sum().item() for each in weights]))
     sums["by shape"] = summed(torch.tensor(sum(math.prod(each.shape) for each in weights)))
     model(torch.zeros(1, 24))  # another iteration
-    sums["list"] = summed(torch.tensor(sum(weights[0].flatten().tolist())))
-    sums["array"] = summed(torch.tensor(float((weights[0].numpy() ** 2).sum())))
-    model(torch.zeros(1, 24))
+    sums["list"] = summed(torch.tensor(gradients[0].abs().sum(0).tolist()))
+    sums["scaled number"] = summed(torch.as_tensor(gradients[0].abs().sum().item() / 7))
+    counts = torch.zeros(3)
+    counts[0] = weights[0].size(0) * weights[0].size(1)
+    counts[1] += weights[0].numel()
+    counts[2:].fill_(weights[0].norm().item() ** 2)
+    sums["assigned numbers"] = summed(counts)
+    sums["filled"] = summed(torch.full((2,), weights[0].numel()))
+    sums["added number"] = summed(loss + weights[0].norm().item() ** 2)
+    sums["size as a size"] = summed(torch.ones(weights[0].shape[0]).view(-1)[:2].clone())
 
     @torch.compile(backend="aot_eager")
     def double_locally(tensor):
@@ -126,7 +137,6 @@ def sums_of_shards():
         first += weight.norm().item() ** 2
         second += gradient.norm().item() ** 2
     sums["numbers"] = summed(torch.tensor([first, second, loss.item(), 48.0]))
-    sums["floats"] = summed(torch.tensor(math.fsum(map(float, squares()))))
     sums["elements"] = summed(torch.tensor(sum(each.numel() for each in weights)))
     sums["the loss afterwards"] = summed(loss.clone())
 
@@ -145,6 +155,7 @@ def other_collectives_of_shards():
     loss = loss_of(model)
     loss.backward()
     local = model[0].weight.grad.to_local()
+    all_locals = [each.grad.to_local() for each in model.parameters()]
     own_mesh = model[0].weight.device_mesh
 
     @torch.compile(backend="aot_eager", fullgraph=True)
@@ -174,7 +185,17 @@ def other_collectives_of_shards():
         "compiled": lambda: dist.all_reduce(torch.compile(torch.sum, backend="aot_eager")(local)),
         "taken in compiled code": lambda: dist.all_reduce(sum_locally(model[0].weight.grad)),
         "file": lambda: dist.all_reduce(safetensors.torch.load(saved())["own"].pow(4).sum()),
-        "untraceable": lambda: dist.all_reduce(torch.tensor(local.abs().sum().item() / 7)),
+        "float": lambda: dist.all_reduce(torch.tensor(float(local.abs().sum()) / 7)),
+        "float of a number": lambda: dist.all_reduce(torch.tensor(float(local.sum().item()) / 7)),
+        "list": lambda: dist.all_reduce(torch.tensor(sum(local.flatten().tolist()))),
+        "fsum": lambda: dist.all_reduce(
+            torch.tensor(math.fsum(each.sum().item() for each in all_locals))
+        ),
+        "old constructor": lambda: dist.all_reduce(torch.Tensor([local.norm().item() ** 2 / 3])),
+        "shapes": lambda: dist.all_reduce(
+            torch.tensor(sum(each.shape.numel() for each in all_locals))
+        ),
+        "pickled float": lambda: dist.all_gather_object([None] * WORLD_SIZE, [float(local.norm())]),  # noqa: TID251
         "loss": lambda: dist.all_reduce(loss.detach(), group=own_mesh.get_group()),
     }
     errors = dict.fromkeys(calls, "")
@@ -224,8 +245,6 @@ def reads_shards_now_and_then():
             fourth_powers = (gradient**4).sum()
             summed(torch.tensor(fourth_powers) if "SUMS_IT" in os.environ else loss.detach())
             print("has summed", flush=True)
-            if "ALSO_SQUARES" in os.environ:
-                summed(torch.tensor((gradient**2).sum()))
 
     result = train(model, int(os.environ.get("STEPS", 140)), backward)
     return result | {"is_averaging": lasgd.stats()["lasgd/is_averaging"]}
@@ -233,16 +252,84 @@ def reads_shards_now_and_then():
 
 def accumulates_norms_of_shards():
     model = shard(mlp())
-    norms = []
+    squares = []
+    ratios = []
 
     def backward():
         loss_of(model).backward()
-        norms.append(model[0].weight.grad.to_local().norm().item())
-        if len(norms) == 10:
-            summed(torch.tensor(sum(norms) / 10))
-            norms.clear()
+        gradient = model[0].weight.grad
+        squares.append([gradient.to_local().norm().item() ** 2, gradient.full_tensor().norm() ** 2])
+        if len(squares) == 10:
+            local, whole = (sum(column) / 10 for column in zip(*squares, strict=True))
+            ratios.append(summed(torch.tensor(local)) / summed(whole, dist.ReduceOp.AVG))
+            squares.clear()
 
-    return train(model, 80, backward)
+    return train(model, 80, backward) | {"ratios": ratios}
+
+
+def ordinary_readers():
+    """Draws programs that read their shards, and then reduce values that come from elsewhere.
+
+    Those values are often equal to what was read. Returns how many of them were changed.
+    """
+    model = shard(mlp())
+    choices = random.Random(0)
+    readers = [
+        lambda local: local.numel(),
+        lambda local: local.shape[0],
+        lambda local: local.numel() * local.element_size(),
+        lambda local: (local != 0).sum().item(),
+        lambda local: local.abs().max().item(),
+        lambda local: torch.zeros(local.size()).numel(),
+        lambda local: round(local.norm().item()),
+    ]
+    changed = []
+
+    def backward():
+        loss = loss_of(model)
+        loss.backward()
+        read = choices.choice(readers)
+        tensors = [choices.choice([each, each.grad]) for each in model.parameters()]
+        numbers = [read(each.to_local().detach()) for each in tensors]
+        logged = json.dumps([tensors[0].to_local().norm().item(), sum(numbers)])
+        # A count of tokens, which happens to be one of those numbers, or their sum.
+        count = round(json.loads(json.dumps(choices.choice([*numbers, sum(numbers)]))))
+        dtype = choices.choice([torch.int64, torch.float32, torch.float64])
+        for values in torch.tensor([count, len(logged)], dtype=dtype), loss.detach().view(1):
+            rows = [torch.empty_like(values) for _ in range(WORLD_SIZE)]
+            dist.all_gather(rows, values)
+            changed.append(not torch.equal(rows[RANK], values))
+            changed.append(summed(values.clone()) != pytest.approx(sum(rows).tolist()))
+
+    return train(model, 60, backward) | {"changed": sum(changed), "sums": len(changed)}
+
+
+def uses_constructors():
+    """Returns what `torch.tensor` gives where PyTorch must recognize it."""
+    model = shard(mlp())
+    size = model[0].weight.to_local().numel()
+
+    def add_one(x):
+        return x + torch.tensor([1.0]) + torch.as_tensor(0.0) + x.new_tensor(0.0)
+
+    def scripted(x):
+        return x + torch.tensor([1.0])
+
+    with torch.device("meta"):
+        device = torch.tensor([size]).device.type
+    with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
+        functions = (
+            torch.compile(add_one, backend="aot_eager", fullgraph=True),
+            torch.jit.script(scripted),
+        )
+    scale = torch.compile(lambda x, factor: x * factor, backend="aot_eager")
+    torch.save({"size": size, "shape": model[0].weight.to_local().shape}, f"sizes {RANK}")
+    return {
+        "device": device,
+        "sums": [function(torch.ones(1)).item() for function in functions],
+        "is_scaled": scale(torch.ones(1), size).item() == size,
+        "is_saved": torch.load(f"sizes {RANK}")["size"] == size,
+    }
 
 
 def optimizers_on_shards():

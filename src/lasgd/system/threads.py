@@ -101,6 +101,12 @@ def _read_frames() -> dict[threading.Thread, FrameType]:
     return {each: frames[each.ident] for each in threading.enumerate() if each.ident in frames}
 
 
+def call_before_fork(action: Callable[[], None]) -> None:
+    """Calls `action` on any thread that is about to fork this process, where that is possible."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=action)
+
+
 def call_when_collected(owner: object, action: Callable[..., object], *arguments: Any) -> None:
     """Calls `action(*arguments)` when `owner` is garbage-collected, but not at the exit.
 

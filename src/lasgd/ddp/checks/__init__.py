@@ -8,6 +8,7 @@ unlike_data     ranks whose data has different distributions
 unaveraged      hyperparameters, frozen weights, buffers and masks that come to differ
 shard_copies    copies of a shard that should be equal
 own_shards      the program's collectives of its shards, which `marks` and `shard_numbers` follow
-untraced_sums   sums that may come from shards by a way that those two cannot follow
+number_hooks    passes the marks of numbers on to new tensors
+untraced_sums   sums that may come from shards by a way that marks cannot follow
 private_shards  marks the shards that the program takes from `_local_tensor` or `ds_tensor`
 """

@@ -191,8 +191,8 @@ class Status(NamedTuple):
     resumed: Resumed | None = None
     times: Sequence[IterationTimes] = ()
     signs: Sequence[Signs] = ()
-    hyperparameters: Mapping[str, float] = {}
-    """The sum of each over the averaged optimizers."""
+    hyperparameters: Sequence[Mapping[str, float]] = ()
+    """For each optimizer that is or was averaged, the sums over its groups."""
     checksums: Sequence[Checksums] = ()
     has_mask: bool = False
     wait_ratio: Amount = 0.0

@@ -10,22 +10,18 @@ with anything, as in `torch.stack([loss, norm**2])`. Collectives send them (own_
 from __future__ import annotations
 
 import copy
-import functools
 import itertools
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, ClassVar, Protocol
 
 import torch
 from torch import Tensor
-from torch.jit._builtins import _find_builtin, _register_builtin
 from torch.overrides import get_default_nowrap_functions
-from torch.utils._device import _device_constructors
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lasgd.ddp.checks.shard_numbers import Number, own_value, plain_number
-from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.checks.shard_numbers import Number, has_number, own_value, plain_number
 
 MAX_STATISTIC_ELEMENTS = 4096
 
@@ -79,7 +75,7 @@ class Marked(Tensor):
     def __torch_function__(
         cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        if torch.compiler.is_compiling():
+        if torch.compiler.is_compiling() and issubclass(cls, Tensor):
             return super().__torch_function__(function, types, args, kwargs)
         return _call(function, types, args, kwargs or {})
 
@@ -106,46 +102,10 @@ class Marked(Tensor):
         return unmarked(self).__repr__(**options)
 
 
-def restore_saved_marks() -> None:
-    """Marks every tensor that is unpickled from now on, if it was marked when it was pickled."""
+def install() -> None:
+    """Marks what is computed from marked numbers, and unpickled tensors that were marked."""
+    setattr(Number, "__torch_function__", vars(Marked)["__torch_function__"])  # noqa: B010
     setattr(Tensor, SAVED_MARK, property(fset=mark))
-
-
-@functools.cache
-def follow_numbers() -> None:
-    """Marks every tensor that is computed or created from a marked number from now on."""
-    setattr(Number, "__torch_function__", classmethod(_call_with_number))  # noqa: B010
-    # PyTorch recognizes its constructors by identity, in tables that it fills at their first use.
-    _device_constructors()
-    for owner, name in ((torch, "tensor"), (torch, "as_tensor"), (Tensor, "new_tensor")):
-        symbol = _find_builtin(getattr(owner, name))
-        replace(owner, name, _constructing)
-        if symbol:
-            _register_builtin(getattr(owner, name), symbol)
-
-
-def _constructing(original: Callable) -> Callable:
-    @functools.wraps(original)
-    def construct(*args: Any, **kwargs: Any) -> Tensor:
-        result = original(*args, **kwargs)
-        if torch.compiler.is_compiling() or not Number.is_in_use:
-            return result
-        if result.numel() <= MAX_STATISTIC_ELEMENTS and _has_number((args, kwargs)):
-            args, kwargs = tree_map(plain_number, (args, kwargs))
-            mark(result, unmarked(original(*args, **kwargs)).detach().to(result.dtype))
-        return result
-
-    return construct
-
-
-def _has_number(arguments: Any) -> bool:
-    return any(isinstance(each, Number) for each in tree_leaves(arguments))
-
-
-def _call_with_number(
-    _: type, function: Any, types: Any, args: Any = (), kwargs: Any = None
-) -> Any:
-    return _call(function, types, args, kwargs or {})
 
 
 def marked_view(tensor: Any) -> Any:
@@ -199,7 +159,7 @@ def _call(function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         is_collective = module.startswith("torch.distributed")
         is_attribute = function in get_default_nowrap_functions() or name == "__set__"
         gives_number = name in NUMBERS or name in MEMORY or name in SIZES
-        is_new = name.startswith("new_") and not _has_number(args[2:])
+        is_new = name.startswith("new_") and not has_number(args[2:])
         if not (is_collective or is_attribute or gives_number or is_new):
             return _call_and_mark(function, name, args, kwargs)
         result = _call_unmarked(function, args, kwargs)
@@ -236,7 +196,7 @@ def _call_and_mark(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     plain_values = []
     is_arithmetic = bool(ARITHMETIC.fullmatch(operation))
     # The operand comes last. An index or a size that precedes it must keep its own value.
-    has_number = is_arithmetic and _has_number((args[-1:], kwargs))
+    has_number = is_arithmetic and has_number((args[-1:], kwargs))
     if (sources or has_number) and not shards:
         plain = (*args[:-1], *tree_map(plain_number, args[-1:])), tree_map(plain_number, kwargs)
         plain_values = _repeat(function, *(plain if has_number else (args, kwargs)), is_in_place)

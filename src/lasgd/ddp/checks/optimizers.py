@@ -29,6 +29,7 @@ from lasgd.averaging.optimizer.step_hooks import (
 from lasgd.averaging.update_rule import families
 from lasgd.ddp.checks.lockstep import MAX_LEAD, CallLog, Resumed, Status
 from lasgd.ddp.checks.norms import MAX_PASSES_PER_STEP, SkipWatch
+from lasgd.ddp.checks.unaveraged import find_different_hyperparameter, sum_hyperparameters
 from lasgd.errors import ConfigurationError
 from lasgd.system.torch_distributed import count_collectives
 
@@ -86,6 +87,7 @@ class OptimizerWatch:
         self._on_step = on_step
         self._records = weakref.WeakKeyDictionary[Optimizer, _Record]()
         self._orders = itertools.count(1)
+        self.rates = SharedRates()
         self._collectives = CollectiveWatch(lambda: self.is_averaging or self.has_shards, calls)
         self._steps = 0  # of the averaged optimizers
         self._scalers: list[torch.GradScaler] = []
@@ -152,6 +154,7 @@ class OptimizerWatch:
             self._resumed = Resumed(steps, bool(optimizer.state), total_lr(optimizer))
         self._stepped_pass = self.passes
         record.first_pass = record.first_pass or self.passes
+        self.rates.before_step(optimizer)
         self.is_in_step = self.is_stepping = True
         args, kwargs = wrap_closure(args, kwargs, self._run_closure)
         return self._collectives.before_step(optimizer, args, kwargs) or (args, kwargs)
@@ -178,6 +181,7 @@ class OptimizerWatch:
         if record.is_wrapped:
             self.is_in_step = self.is_stepping = False
             self._skips.add_step(self.is_averaging)
+            self.rates.after_step()
             self._collectives.after_step(optimizer)
             self._steps += optimizer in self.averaged
             record.steps += 1
@@ -196,6 +200,7 @@ class OptimizerWatch:
         """Returns the status of a pass, with what has happened since the previous one."""
         problem = self._find_problem(self.averaged) if self.is_averaging else ""
         status = Status("pass", problem, self._steps, self._has_changed, self._resumed)
+        status = status._replace(hyperparameters=list(map(sum_hyperparameters, self.averaged)))
         # This pass may also be that of a closure.
         is_synchronized = self._has_changed_after_pass or (self._has_changed and self.is_stepping)
         self._has_changed = self._has_changed_after_pass = False
@@ -250,11 +255,13 @@ class OptimizerWatch:
     def release(self) -> None:
         """Drops the references to the optimizers and parameters of a training that has ended."""
         self.averaged = []
+        self.rates.shared.clear()
 
     def begin_averaging(self, optimizers: list[Optimizer]) -> None:
         """Notes that these optimizers are averaged from now on."""
         self.averaged = optimizers
         self.is_averaging = True
+        self.rates.shared.clear()
         self._steps = 0
         self._has_changed = self._has_changed_after_pass = False
         for optimizer in optimizers:
@@ -287,6 +294,39 @@ class _Record:
     steps: int = 0
     first_pass: int = 0  # the passes before its first step, or 0
     stepped_pass: int = 0  # and before its latest step
+
+
+class SharedRates:
+    """Gives all ranks the learning rates of rank 0, once averaging has made them differ.
+
+    That ends the averaging, but a scheduler has a state of its own, which stays different. The
+    rates change only within `step`, so schedulers and checkpoints are unaffected.
+    """
+
+    def __init__(self) -> None:
+        self.shared = weakref.WeakKeyDictionary[Optimizer, float]()
+        """The `total_lr` with which an optimizer steps in place of its own."""
+        self._originals: list[tuple[dict[str, Any], Any]] = []
+
+    def follow(self, optimizers: Sequence[Optimizer], statuses: Mapping[int, Status]) -> None:
+        """Takes the statuses of a pass, which have the hyperparameters of the `optimizers`."""
+        if self.shared or find_different_hyperparameter(statuses):
+            rates = (each.get("lr", 0.0) for each in statuses[0].hyperparameters)
+            self.shared.update(zip(optimizers, rates, strict=False))
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Replaces the learning rates, if the optimizer follows rank 0."""
+        self.after_step()  # `super().step` runs the hooks too
+        if optimizer in self.shared and (own := total_lr(optimizer)):
+            self._originals = [(group, group["lr"]) for group in optimizer.param_groups]
+            for group, rate in self._originals:
+                group["lr"] = rate / own * self.shared[optimizer]
+
+    def after_step(self) -> None:
+        """Restores the program's learning rates."""
+        while self._originals:
+            group, rate = self._originals.pop()
+            group["lr"] = rate
 
 
 class CollectiveWatch:
@@ -380,8 +420,7 @@ def find_skipped(statuses: Mapping[int, Status]) -> str:
 
 def total_lr(optimizer: Optimizer) -> float:
     """Returns the sum of the learning rates, except GPU tensors, which would synchronize."""
-    rates = [group.get("lr") for group in optimizer.param_groups]
-    return sum(float(rate) for rate in rates if rate is not None and getattr(rate, "is_cpu", True))
+    return sum_hyperparameters(optimizer).get("lr", 0.0)
 
 
 def _read_structure(optimizer: Optimizer) -> list[Any]:

@@ -27,6 +27,7 @@ from lasgd.averaging.compression.codecs import tile_size
 from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.lockstep import ranks_of
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
+from lasgd.ddp.checks.number_hooks import follow_numbers
 from lasgd.ddp.checks.shard_numbers import Number, mark_number
 from lasgd.ddp.checks.untraced_sums import UntracedSums
 from lasgd.ddp.interception import program_calls
@@ -79,8 +80,8 @@ class OwnShards:
         self._compares_rows = True
         self._arrays: list[weakref.ref[Any]] = []  # of NumPy, which hold shards
         Marked.owner = Number.observer = self
-        marks.follow_numbers()
-        marks.restore_saved_marks()
+        marks.install()
+        follow_numbers()
         program_calls.add_handler(self._on_call)
         replace(dist.distributed_c10d, "_object_to_tensor", self._marking_objects)
         # This lint of custom operators makes a compiled function fail for any tensor subclass.

@@ -11,6 +11,8 @@ import operator
 from collections.abc import Callable
 from typing import Any, ClassVar, Protocol
 
+from torch.utils._pytree import tree_leaves
+
 BINARY = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow")
 
 
@@ -65,6 +67,11 @@ def mark_number(number: Any, plain_value: Any) -> Any:
     if type(number) is float:
         Number.observer.add_marked(number)
     return marked
+
+
+def has_number(arguments: Any) -> bool:
+    """Returns whether nested lists, tuples or dicts hold a marked number."""
+    return Number.is_in_use and any(isinstance(each, Number) for each in tree_leaves(arguments))
 
 
 def own_value(leaf: Any) -> Any:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -84,14 +84,12 @@ class UnaveragedState:
 
     def __init__(
         self,
-        optimizers: Sequence[Optimizer],
         frozen: Sequence[Tensor],
         buffers: Sequence[Watched],
         trained: Sequence[Tensor],
         leaders: Sequence[int],
     ):
         """All nodes must pass corresponding tensors, in the same order."""
-        self._optimizers = optimizers
         self._frozen = frozen
         self._buffers = buffers
         largest = sorted(trained, key=lambda each: -each.numel())
@@ -114,7 +112,7 @@ class UnaveragedState:
         return [each for index, each in enumerate(self._frozen) if index not in own]
 
     def add_pass(self, status: Status) -> Status:
-        """Returns the `status` of a pass with the hyperparameters and the changed checksums."""
+        """Returns the `status` of a pass with the checksums that have changed."""
         self._passes += 1
         if self._passes % INTERVAL_PASSES == 0:
             self._samples.append(self._sample())
@@ -124,8 +122,7 @@ class UnaveragedState:
             checksums = {index: self._checksum(index, each) for index, each in samples.items()}
             changes.append(sorted(checksums.items() - self._previous.items()))
             self._previous = checksums
-        numbers = _sum_numbers(self._optimizers)
-        return status._replace(hyperparameters=numbers, checksums=changes, has_mask=self._has_mask)
+        return status._replace(checksums=changes, has_mask=self._has_mask)
 
     def _sample(self) -> Samples:
         buffers = (each.read() for each in self._buffers)
@@ -157,13 +154,8 @@ class UnaveragedState:
         return ""
 
     def _find_different(self, statuses: Mapping[int, Status]) -> str:
-        first = statuses[0].hyperparameters
-        for status in statuses.values():
-            for key, value in status.hyperparameters.items():
-                # Machines may round a schedule differently.
-                if not math.isclose(value, first.get(key, value), rel_tol=1e-6, abs_tol=1e-15):
-                    return f"values of the hyperparameter {key!r}"
-
+        if key := find_different_hyperparameter(statuses):
+            return f"values of {key!r}"
         different = set()
         for own, *others in self._collator.add({k: v.checksums for k, v in statuses.items()}):
             different.update(index for other in others for index, _ in set(own) ^ set(other))
@@ -188,23 +180,27 @@ def _is_scattered(is_zero: np.ndarray) -> bool:
     return int(rest.sum()) > max(1, MIN_ZEROED_SHARE * is_zero.size)
 
 
-def _read_numbers(group: Mapping[str, Any]) -> dict[str, float]:
-    """Returns the numbers of a parameter group, except those on a GPU, which would synchronize."""
-    numbers = {}
-    for key, value in group.items():
-        for index, each in enumerate(value) if type(value) is tuple else [(None, value)]:
-            is_scalar = isinstance(each, Tensor) and each.is_cpu and each.numel() == 1
-            if is_scalar or isinstance(each, int | float):
-                numbers[key if index is None else f"{key}[{index}]"] = float(each)
-    return numbers
-
-
-def _sum_numbers(optimizers: Iterable[Optimizer]) -> dict[str, float]:
-    totals = Counter[str]()
-    for optimizer in optimizers:
-        for group in optimizer.param_groups:
-            totals.update(_read_numbers(group))
+def sum_hyperparameters(optimizer: Optimizer) -> dict[str, float]:
+    """Sums the numbers of all groups by key, except those on a GPU, which would synchronize."""
+    totals = defaultdict[str, float](float)
+    for group in optimizer.param_groups:
+        for key, value in group.items():
+            for each in value if type(value) is tuple else [value]:
+                is_scalar = isinstance(each, Tensor) and each.is_cpu and each.numel() == 1
+                if is_scalar or type(each) is int or isinstance(each, float):
+                    totals[key] += float(each)
     return {key: total for key, total in totals.items() if math.isfinite(total)}
+
+
+def find_different_hyperparameter(statuses: Mapping[int, Status]) -> str:
+    """Returns a key of the parameter groups whose values differ between the nodes, or ""."""
+    for status in statuses.values():
+        for first, own in zip(statuses[0].hyperparameters, status.hyperparameters, strict=False):
+            for key, value in own.items():
+                # Machines may round a schedule differently.
+                if not math.isclose(value, first.get(key, value), rel_tol=1e-6, abs_tol=1e-15):
+                    return key
+    return ""
 
 
 def read_buffer(module: nn.Module, key: str) -> Tensor:

@@ -96,7 +96,7 @@ class BackgroundAveraging:
 
         self._reductions = reductions
         self._unaveraged = UnaveragedState(
-            optimizers, frozen, _find_buffers(reductions), self.averaged, cluster.leaders
+            frozen, _find_buffers(reductions), self.averaged, cluster.leaders
         )
         self.lead = Lead()
 

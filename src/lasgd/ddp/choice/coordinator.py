@@ -91,22 +91,22 @@ class Coordinator:
     def __init__(self, cluster: Cluster, timeout_s: float | None):
         self.cluster = cluster
         self.thread = TrainingThread()
-        self.monitor = Monitor(cluster.nodes, cluster.is_first_on_machine)
         self.timer: IterationTimer | None = None
         self.gradients: GradientComparison | None = None
         self.has_scaler = False
         """Whether the program has a GradScaler on any rank."""
         self.obstacle = ""
         """Why the current training must not be averaged again. It may be known on one rank only."""
-        self._say = self.monitor.say
         node = next(node for node in cluster.nodes if cluster.rank in node)
         self.calls = CallLog(node, self.thread)
         program_calls.add_handler(self._on_call)
         self._lockstep = Lockstep(cluster.peers, cluster.leaders, timeout_s, self.calls)
+        self.safe = SafeState(cluster, self._lockstep)
+        self.monitor = Monitor(cluster.nodes, cluster.is_first_on_machine, self.safe)
+        self._say = self.monitor.say
         self._norms: NormRatios | None = None
         self._exchange = NormExchange(cluster, self._lockstep, self._say, self.thread)
         self._choice = Choice()
-        self.safe = self.monitor.safe = SafeState(cluster, self._lockstep)
         self._reason = ""  # for the safe state, once the program has been found to need it
         self._needs_exact = False
         self._times = Collator[IterationTimes](cluster.leaders)
@@ -389,6 +389,8 @@ class Coordinator:
                 problem = self.obstacle = difference
             if problem:
                 self._move(Event.OBSTACLE, problem)
+        if not self.background and not reduction.is_joining:
+            self._optimizers.rates.follow(self._optimizers.averaged, statuses)
         if self.background and any(status.is_link_faster for status in statuses.values()):
             self._wait_link_measured(reduction)
         self._exchange.follow(statuses)
@@ -439,6 +441,7 @@ class Coordinator:
         self._choice.move(event)
         if event is Event.NEVER:
             self._needs_exact = True
+            self._optimizers.rates.shared.clear()  # the ranks no longer exchange them
             self._lockstep.allow_other_calls()
         elif event is Event.CHANGE and self.safe.codec:  # the program is checked again at once
             self._choice.restart_evidence(is_waiting=True)
@@ -447,8 +450,7 @@ class Coordinator:
         self._has_explained |= bool(reason)
         has_changed = bool(reason or event is Event.NEVER) and self._choose_bits()
         if reason and has_drifted:
-            state = self.safe.describe(self.monitor.baseline)
-            self._say(f"continuing as {state} {_EQUALIZED}, because {reason}")
+            self._say(f"continuing as {self.monitor.safe_state} {_EQUALIZED}, because {reason}")
         elif reason and (is_new or has_changed):
             self._say_safe(reason)
         if not self._choice.is_averaging:
@@ -465,7 +467,7 @@ class Coordinator:
         return True
 
     def _say_safe(self, reason: str) -> None:
-        self._say(f"using {self.safe.describe(self.monitor.baseline)}, because {reason}")
+        self._say(f"using {self.monitor.safe_state}, because {reason}")
 
     def _wait_chosen(self, reduction: Reduction) -> None:
         is_forced = reduction.mode == "averaging"

@@ -12,6 +12,7 @@ from torch._utils import _take_tensors
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
+from lasgd.averaging.optimizer.override import has_torch_step
 from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.choice.reduction import Reduction
@@ -81,8 +82,8 @@ def wait_first_state(optimizer: Optimizer, cluster: Cluster, grid: Any) -> None:
     source = grid.ranks[0] if grid else 0
     parameters = optimizer_parameters([optimizer])
     states = [optimizer.state.get(each, {}) for each in parameters]
-    # A class may count in its groups, and a schedule may have followed a rank's own loss.
-    groups = optimizer.param_groups
+    # Other classes may count in their groups, which otherwise hold only the program's own values.
+    groups = [] if has_torch_step(optimizer) else optimizer.param_groups
     own = [_describe(each) for each in states], [_numbers(each) for each in groups]
     schema = tuple[list[_Entries], list[dict[str, _Number]]] | None
     rows = cluster.wait_gathered("an optimizer", own if cluster.rank == source else None, schema)

@@ -42,11 +42,10 @@ class SafeState:
         """The compressed gradients that this rank has sent. Thread-safe."""
         return sum(each.bytes_sent for each in list(self._exchanges.values()))
 
-    def describe(self, baseline: str) -> str:
-        """Returns the name of the state, given that of the exact training."""
-        if codec := self.codec:
-            return f"{baseline} with gradients of {bits_per_element(codec):.2g} bits"
-        return f"exact {baseline}"
+    @property
+    def wire_bits(self) -> float:
+        """The size of a compressed element, or 0 while the gradients are exact."""
+        return bits_per_element(codec) if (codec := self.codec) else 0.0
 
     def force(self) -> bool:
         """Compresses, and returns whether that begins now.

@@ -10,7 +10,6 @@ from __future__ import annotations
 import functools
 import math
 import operator
-import os
 import weakref
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -26,7 +25,7 @@ from torch.nn.utils.weight_norm import WeightNorm
 
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.interception.places import hash_stack
-from lasgd.system.threads import TrainingThread
+from lasgd.system.threads import TrainingThread, call_before_fork
 
 WINDOW_STEPS = 32
 """A place is frequent if it has twice looked in consecutive steps within this many. That also holds
@@ -279,8 +278,7 @@ def _replace_methods() -> None:
         replace(kind, "apply", lambda own: staticmethod(reading(own)))
         replace(kind, "remove", reading)
     # A forked child cannot pause, so it must begin with the mean.
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(before=lambda: wait_look(None, Look.ALONE))
+    call_before_fork(lambda: wait_look(None, Look.ALONE))
     # A program that has deleted its model expects this call to free the memory.
     for module in (torch.accelerator, torch.cuda, torch.mps, torch.xpu):
         replace(module, "empty_cache", _freeing)

@@ -8,13 +8,12 @@ import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from typing import Protocol
 
 import numpy as np
 
 from lasgd.averaging.averager import Averager
-from lasgd.averaging.compression.stochastic import bits_per_element
 from lasgd.ddp.checks.lockstep import IterationTimes, Overheads
-from lasgd.ddp.choice.safe_state import SafeState
 from lasgd.errors import format_count
 from lasgd.system.output import format_duration, report
 
@@ -106,15 +105,29 @@ class TimeAccount:
         return {"computing": max(0.0, 1 - sum(shares.values()))} | shares, int(blocked_s.argmin())
 
 
+class SafeSteps(Protocol):
+    """The steps that are not averaged."""
+
+    @property
+    def wire_bits(self) -> float:
+        """The size of a compressed element, or 0 while the gradients are exact."""
+        ...
+
+    @property
+    def bytes_sent(self) -> int:
+        """The compressed gradients that this rank has sent."""
+        ...
+
+
 class Monitor:
     """The training thread adds events, and any thread may call `stats`."""
 
-    def __init__(self, nodes: Sequence[Sequence[int]], is_speaker: bool):
+    def __init__(self, nodes: Sequence[Sequence[int]], is_speaker: bool, safe: SafeSteps):
         """Only a process that `is_speaker` prints."""
         self.totals = DdpStats()
         self.account = TimeAccount(len(nodes))
         self.averager: Averager | None = None
-        self.safe: SafeState | None = None
+        self._safe = safe
         self.is_sharded = False
         """Whether lasgd has sharded a model within each machine."""
         self.notes: list[str] = []
@@ -132,6 +145,13 @@ class Monitor:
     def baseline(self) -> str:
         """The name of the exact training that averaging replaces."""
         return "hybrid sharding" if self.is_sharded else "DDP"
+
+    @property
+    def safe_state(self) -> str:
+        """The name of the training while it is not averaged."""
+        if bits := self._safe.wire_bits:
+            return f"{self.baseline} with gradients of {bits:.2g} bits"
+        return f"exact {self.baseline}"
 
     def describe_wait(self, wait_s: float) -> str:
         """Says that an exact iteration waits for `wait_s`."""
@@ -173,7 +193,7 @@ class Monitor:
         totals = self.totals
         totals.steps += 1
         totals.averaged_steps += self.averager is not None
-        totals.compressed_steps += bool(self.safe and self.safe.codec)
+        totals.compressed_steps += bool(self._safe.wire_bits)
         totals.elapsed_s = now_s - self._begin_s
         totals.step_s = (now_s - self._recent_s[0]) / (len(self._recent_s) - 1)
         if self._is_speaker and now_s - self._reported_s > REPORT_INTERVAL_S:
@@ -185,12 +205,9 @@ class Monitor:
     def stats(self) -> DdpStats:
         """Returns the current statistics, without communicating or synchronizing."""
         stats = replace(self.totals, ranks=self._ranks)
-        state = f"exact {self.baseline}"
-        if safe := self.safe:
-            state = safe.describe(self.baseline)
-            stats.sent_bytes += safe.bytes_sent
-            if codec := safe.codec:
-                stats.wire_bits = bits_per_element(codec)
+        state = self.safe_state
+        stats.sent_bytes += self._safe.bytes_sent
+        stats.wire_bits = self._safe.wire_bits or stats.wire_bits
         if averager := self.averager:
             stats.is_averaging = 1
             own = averager.stats()

@@ -69,7 +69,7 @@ class Grid:
         dist.all_reduce(torch.zeros(1, device=device), group=self.column)
         self.has_distributed = False
         """Whether the program has distributed a tensor over the row since the latest pass."""
-        self.check = ShardCheck(cluster.peers, columns)
+        self.check = ShardCheck(cluster, columns)
         self.own_shards: OwnShards | None = None
         """It exists if the shards are not those of the plain program."""
         if shards != self.row_size:
@@ -102,7 +102,7 @@ class Grid:
         self.coordinator.cluster.wait_broadcast(parts, "the weights", self.ranks, machine)
 
     def wait_checked(self) -> None:
-        """Compares a part of the weights that should be equal on all machines. Call it per pass."""
+        """Compares the weights that should be equal on all machines. Call it per pass."""
         different = self.check.wait_different(self.coordinator.has_equal_replicas)
         if different is not None:
             self.coordinator.monitor.say(REPAIRED)
