@@ -163,9 +163,7 @@ def test_the_gradients_get_the_most_bits_that_wait_little(
 
 
 @pytest.mark.parametrize(("compressed_s", "expected"), [(1.2, 4), (1.3, 0)])
-def test_compression_gets_fewer_bits_if_it_waits_and_ends_if_it_is_no_faster(
-    compressed_s, expected
-):
+def test_compression_grows_if_it_waits_and_ends_if_it_is_no_faster(compressed_s, expected):
     choice = BitsChoice()
     choice.add_iteration([IterationTimes(1.3, 0.3, "exact")])
     choice.begin(0.3, 0.3, 32)

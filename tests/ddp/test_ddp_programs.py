@@ -128,9 +128,7 @@ def test_averaging_begins_soon_after_the_link_has_become_slow(run):
 
 def test_averaging_that_is_no_faster_ends_with_equal_weights(run):
     first, second = run("short", AVERAGING_S="0.2")
-    assert re.search(
-        "continuing as DDP with gradients.*averaged steps were no faster", first.output
-    )
+    assert re.search("continuing as .* bits.*averaged steps were no faster", first.output)
     assert first.result == second.result
 
 
@@ -277,26 +275,24 @@ def test_unlike_data_continues_with_one_gradient(run, machines):
     ranks = run("unlike_data", machines=machines)
     assert ranks[0].result == ranks[-1].result
     assert ranks[0].result["loss"] < 1.05 * run("unlike_data", None, machines)[0].result["loss"]
-    assert re.search(
-        "continuing as DDP with gradients.*same direction\n.*unlike data", ranks[0].output
-    )
+    assert re.search("continuing as .* bits.*same direction\n.*unlike data", ranks[0].output)
 
 
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("skipped_step", "continuing as DDP with gradients.*keep skipping optimizer steps"),
-        ("skipped_step_with_state_in_groups", "continuing as DDP with gradients.*keep skipping"),
-        ("optimizer_that_communicates_later", "continuing as DDP with gradients.*communicates"),
-        ("manual_updates", "continuing as DDP with gradients.*no optimizer has stepped"),
+        ("skipped_step", "continuing as .* bits.*keep skipping optimizer steps"),
+        ("skipped_step_with_state_in_groups", "continuing as .* bits.*keep skipping"),
+        ("optimizer_that_communicates_later", "continuing as .* bits.*communicates"),
+        ("manual_updates", "continuing as .* bits.*no optimizer has stepped"),
         (
             "body_updated_by_hand",
-            "continuing as DDP with gradients.*frozen weights have come to differ",
+            "continuing as .* bits.*frozen weights have come to differ",
         ),
         ("master_copy_of_one_layer", "using DDP with gradients.*master copies"),
         (
             "unlike_data_with_an_unused_head",
-            "continuing as DDP with gradients.*same direction\n.*unlike data",
+            "continuing as .* bits.*same direction\n.*unlike data",
         ),
         ("exact_beside_another_wrapper", "All were exact"),
     ],

@@ -48,9 +48,7 @@ class Machines:
         (UNEQUAL, LOSSES, True),
     ],
 )
-def test_a_sum_that_may_come_from_a_lost_mark_is_stopped_the_first_time(
-    readings, values, is_stopped
-):
+def test_a_sum_that_may_come_from_a_lost_mark_stops_at_once(readings, values, is_stopped):
     assert Machines().iterate(readings, values) == is_stopped
 
 

@@ -294,8 +294,9 @@ def loads_into_clamped_weights():
 def masks_and_clamps():
     program = Program()
     masked, clamped = (local_tensor(program.module[index].weight.data) for index in (0, 2))
-    mask = torch.rand(masked.shape, generator=torch.Generator().manual_seed(0)) < 0.5
-    mask = mask.to(masked.device)
+    # It removes whole units, because scattered zeros would end the averaging.
+    mask = torch.rand(len(masked), 1, generator=torch.Generator().manual_seed(0)) < 0.5
+    mask = mask.to(masked.device).expand_as(masked)
 
     def constrain():
         masked.mul_(mask)

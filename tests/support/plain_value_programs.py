@@ -166,6 +166,12 @@ def other_collectives_of_shards():
     def sum_locally(tensor):
         return tensor._local_tensor.pow(4).sum()
 
+    def sums():
+        return [each.sum().item() for each in all_locals]
+
+    def sizes():
+        return [each.shape.numel() for each in all_locals]
+
     def saved():
         return safetensors.torch.save({"own": local})
 
@@ -188,13 +194,9 @@ def other_collectives_of_shards():
         "float": lambda: dist.all_reduce(torch.tensor(float(local.abs().sum()) / 7)),
         "float of a number": lambda: dist.all_reduce(torch.tensor(float(local.sum().item()) / 7)),
         "list": lambda: dist.all_reduce(torch.tensor(sum(local.flatten().tolist()))),
-        "fsum": lambda: dist.all_reduce(
-            torch.tensor(math.fsum(each.sum().item() for each in all_locals))
-        ),
+        "fsum": lambda: dist.all_reduce(torch.tensor(math.fsum(sums()))),
         "old constructor": lambda: dist.all_reduce(torch.Tensor([local.norm().item() ** 2 / 3])),
-        "shapes": lambda: dist.all_reduce(
-            torch.tensor(sum(each.shape.numel() for each in all_locals))
-        ),
+        "shapes": lambda: dist.all_reduce(torch.tensor(sum(sizes()))),
         "pickled float": lambda: dist.all_gather_object([None] * WORLD_SIZE, [float(local.norm())]),  # noqa: TID251
         "loss": lambda: dist.all_reduce(loss.detach(), group=own_mesh.get_group()),
     }
@@ -210,7 +212,7 @@ def other_collectives_of_shards():
 
 def addresses_of_unallocated_shards():
     with torch.device("meta"):
-        model = shard(mlp())
+        model = shard(nn.Sequential(nn.Linear(24, 8)))
     return {"address": model[0].weight.to_local().data_ptr()}
 
 
@@ -261,7 +263,7 @@ def accumulates_norms_of_shards():
         squares.append([gradient.to_local().norm().item() ** 2, gradient.full_tensor().norm() ** 2])
         if len(squares) == 10:
             local, whole = (sum(column) / 10 for column in zip(*squares, strict=True))
-            ratios.append(summed(torch.tensor(local)) / summed(whole, dist.ReduceOp.AVG))
+            ratios.append(summed(torch.tensor(local)) / (summed(whole / 4, dist.ReduceOp.AVG) * 4))
             squares.clear()
 
     return train(model, 80, backward) | {"ratios": ratios}
@@ -280,7 +282,7 @@ def ordinary_readers():
         lambda local: local.numel() * local.element_size(),
         lambda local: (local != 0).sum().item(),
         lambda local: local.abs().max().item(),
-        lambda local: torch.zeros(local.size()).numel(),
+        lambda local: math.prod(local.size()),
         lambda local: round(local.norm().item()),
     ]
     changed = []
@@ -317,11 +319,9 @@ def uses_constructors():
 
     with torch.device("meta"):
         device = torch.tensor([size]).device.type
-    with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
-        functions = (
-            torch.compile(add_one, backend="aot_eager", fullgraph=True),
-            torch.jit.script(scripted),
-        )
+    with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated, and later removed
+        functions = [getattr(torch.jit, "script", lambda function: function)(scripted)]
+    functions.append(torch.compile(add_one, backend="aot_eager", fullgraph=True))
     scale = torch.compile(lambda x, factor: x * factor, backend="aot_eager")
     torch.save({"size": size, "shape": model[0].weight.to_local().shape}, f"sizes {RANK}")
     return {
@@ -484,7 +484,7 @@ def rolls_back_to_own_replica():
         if step == 20:
             saved.update({name: each.detach().clone() for name, each in weights.items()})
             ddp_programs.coordinator()._optimizers._skips = SimpleNamespace(
-                problem="planted", add_pass=id, add_step=id
+                problem="planted", add_pass=id, add_step=id, add_backward=id
             )
         if step == 80:
             training.model.load_state_dict(saved)

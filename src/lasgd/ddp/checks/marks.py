@@ -163,6 +163,8 @@ def _call(function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if not (is_collective or is_attribute or gives_number or is_new):
             return _call_and_mark(function, name, args, kwargs)
         result = _call_unmarked(function, args, kwargs)
+        if name == "size" and isinstance(result, int):  # only the first dimension is sharded
+            gives_number = kwargs.get("dim", args[-1]) % args[0].dim() == 0
         return Marked.owner.mark_result(name, args[0], result) if gives_number else result
 
 
@@ -196,10 +198,10 @@ def _call_and_mark(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     plain_values = []
     is_arithmetic = bool(ARITHMETIC.fullmatch(operation))
     # The operand comes last. An index or a size that precedes it must keep its own value.
-    has_number = is_arithmetic and has_number((args[-1:], kwargs))
-    if (sources or has_number) and not shards:
+    takes_number = is_arithmetic and has_number((args[-1:], kwargs))
+    if (sources or takes_number) and not shards:
         plain = (*args[:-1], *tree_map(plain_number, args[-1:])), tree_map(plain_number, kwargs)
-        plain_values = _repeat(function, *(plain if has_number else (args, kwargs)), is_in_place)
+        plain_values = _repeat(function, *(plain if takes_number else (args, kwargs)), is_in_place)
     result = _call_unmarked(function, args, kwargs)
     if not (shards or plain_values):  # such as activations that a statistic has scaled
         return result

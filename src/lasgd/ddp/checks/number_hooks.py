@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import functools
-import pickle
+import sys
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.jit._builtins import _find_builtin, _register_builtin
 from torch.utils._device import _device_constructors
 from torch.utils._pytree import tree_map
 
@@ -24,11 +23,12 @@ def follow_numbers() -> None:
     """Marks every tensor that is created from a marked number from now on."""
     # PyTorch recognizes its constructors by identity, in tables that it fills at their first use.
     _device_constructors()
+    script = sys.modules.get("torch.jit._builtins")  # TorchScript is being removed
     for owner, name in ((torch, "tensor"), (torch, "as_tensor"), (Tensor, "new_tensor")):
-        symbol = _find_builtin(getattr(owner, name))
+        symbol = script and script._find_builtin(getattr(owner, name))
         replace(owner, name, _constructing)
-        if symbol:
-            _register_builtin(getattr(owner, name), symbol)
+        if script and symbol:
+            script._register_builtin(getattr(owner, name), symbol)
     replace(torch.serialization, "_save", _saving)
 
 
@@ -46,17 +46,18 @@ def _constructing(original: Callable) -> Callable:
     return construct
 
 
-class _PlainPickler(pickle._Pickler):
-    def save(self, obj: Any, save_persistent_id: bool = True) -> None:
-        super().save(own_value(obj), save_persistent_id)
-
-
 def _saving(original: Callable) -> Callable:
     """Writes marked numbers as plain ones, because `torch.load` refuses any other class."""
 
     def save(value: Any, file: Any, module: Any, *args: Any, **kwargs: Any) -> None:
-        if Number.is_in_use and module is pickle:
-            module = SimpleNamespace(Pickler=_PlainPickler)
+        # Only the pickler that is written in Python lets a subclass write another object instead.
+        if Number.is_in_use and hasattr(module, "_Pickler"):
+
+            class Pickler(module._Pickler):
+                def save(self, leaf: Any, *args: Any, **kwargs: Any) -> None:
+                    super().save(own_value(leaf), *args, **kwargs)
+
+            module = SimpleNamespace(Pickler=Pickler)
         original(value, file, module, *args, **kwargs)
 
     return save

@@ -66,14 +66,15 @@ class ShardCheck:
         different = None
         for number, reference in enumerate(self._models):
             model = reference()
-            own = _wait_checksums(model) if model else None
-            rows = self._cluster.wait_gathered("the shards", own, dict[int, int] | None)
+            own = list(_wait_checksums(model).items()) if model else None
+            rows = self._cluster.wait_gathered("the shards", own, list[tuple[int, int]] | None)
             # The garbage collector may have freed a model on some ranks only.
             if model is None or None in rows:
                 continue
+            checksums = list(map(dict, rows))
             indices = {}
             for column in self._columns:
-                found = self._find_different(number, column, rows, is_one_model)
+                found = self._find_different(number, column, checksums, is_one_model)
                 indices.update(dict.fromkeys(column, found))
             if any(indices.values()):
                 model.reshard()

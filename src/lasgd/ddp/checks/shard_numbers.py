@@ -20,7 +20,7 @@ class Observer(Protocol):
     """Learns where the numbers go."""
 
     def add_marked(self, number: float) -> None:
-        """Notes a new marked float, whose mark compiled code such as `math.fsum` would ignore."""
+        """Notes a new marked number, whose mark compiled code such as `math.fsum` would ignore."""
 
     def add_lost(self) -> None:
         """Notes that a fraction has lost its mark."""
@@ -64,8 +64,7 @@ def mark_number(number: Any, plain_value: Any) -> Any:
     marked = _Int(number) if type(number) is int else _Float(number)
     marked.plain_value = plain_value
     Number.is_in_use = True
-    if type(number) is float:
-        Number.observer.add_marked(number)
+    Number.observer.add_marked(number)
     return marked
 
 

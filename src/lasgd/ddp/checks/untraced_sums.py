@@ -61,6 +61,7 @@ class UntracedSums:
         self._recent = Readings()
         self._checksum = 0
         self._sizes: list[int] = []
+        self._counts: set[int] = set()
         self._numbers = deque[float](maxlen=RECENT_NUMBERS)
         self.has_lost_mark = False
         """Whether a mark was lost since then, and no collective has accounted for that."""
@@ -76,8 +77,11 @@ class UntracedSums:
         self._since_sum = {place: each.plus(reading) for place, each in self._since_sum.items()}
 
     def add_marked(self, number: float) -> None:
-        """Notes a marked float that the program has computed."""
-        self._numbers.append(number)
+        """Notes a marked number that the program has computed."""
+        if isinstance(number, float):
+            self._numbers.append(number)
+        else:
+            self._counts.add(number)
 
     def add_shape(self, elements: int) -> None:
         """Notes the size of a shard whose shape the program has read."""
@@ -107,7 +111,9 @@ class UntracedSums:
         totals = [each for own in (readings, self._recent) for each in (own.total, own.squares)]
         fractions = values[is_fraction, None]
         is_total = np.isclose(fractions, [*totals, *self._numbers], rtol=TOLERANCE, atol=0).any()
-        is_size = len(self._sizes) > 1 and sum(self._sizes) in values
+        # Counts are often equal by chance. A total that has kept its mark explains the readings.
+        size = sum(self._sizes)
+        is_size = len(self._sizes) > 1 and size not in self._counts and size in values
         suspects = np.where(is_fraction & ~cleared, values, math.nan)
         if not self.has_lost_mark or np.isnan(suspects).all():
             return bool(is_total or is_size), []
