@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 import weakref
 from collections.abc import Callable
@@ -206,7 +207,10 @@ class DdpReduction(Reduction):
             dist.all_reduce(bucket.buffer().div_(node_size), group=cluster.node_group)
         if cluster.rank in cluster.leaders:
             weight = node_size / self._world.size()
-            self.coordinator.safe.submit(self, bucket.gradients(), weight)
+            # Unlike `bucket.gradients`, this covers both parts of complex numbers.
+            sizes = [each.numel() * (1 + each.is_complex()) for each in bucket.parameters()]
+            gradients = bucket.buffer().tensor_split(list(itertools.accumulate(sizes)))
+            self.coordinator.safe.submit(self, gradients, weight)
         self._buckets.append((bucket.buffer(), Future()))
         return self._buckets[-1][1]
 
