@@ -10,6 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from census import blocks as census_blocks
+from ddp import compression
 from shared import (
     cost_blocks,
     ddp_blocks,
@@ -51,9 +52,12 @@ BLOCKS = {
     "ages": speed_blocks.ages,
     "backend_rate": cost_blocks.backend_rate,
     "census": census_blocks.summary,
+    "census_compressed": census_blocks.compressed_summary,
     "census_hosts": census_blocks.hosts,
     "census_tasks": census_blocks.tasks,
     "collectives": speed_blocks.collectives,
+    "compressed_hooks": compression.hooks_table,
+    "compressed_speed": compression.speed_table,
     "copies": cost_blocks.copies,
     "cycle_cost": cost_blocks.cycle_cost,
     "ddp_launcher": ddp_blocks.launcher,

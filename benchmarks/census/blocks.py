@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from census import on_hosts
+from census import compressed, on_hosts
 from census.runs import ROWS, Row, geometric_mean
 from census.tasks import HELD_OUT, TASKS
 from census.variants import VARIANTS
@@ -34,6 +34,18 @@ def summary(results: Mapping[str, Result]) -> str:
         held_out = row.efficiencies(runs, HELD_OUT)
         means = [_format(geometric_mean(each.values())) for each in (by_task, held_out)]
         rows.append([row.label, str(row.seeds(runs)), f"{by_task[worst]:.2f} (`{worst}`)", *means])
+    return table(rows)
+
+
+def compressed_summary(results: Mapping[str, Result]) -> str:
+    """Tabulates the worst task and the mean with compressed gradients."""
+    runs = {**_runs(results), **results[compressed.NAME]["figures"]["runs"]}
+    rows = [["ranks", "seeds", "worst task", "mean"]]
+    for row in compressed.ROWS:
+        by_task = row.efficiencies(runs)
+        worst = min(by_task, key=by_task.__getitem__)
+        cells = [f"{by_task[worst]:.2f} (`{worst}`)", _format(geometric_mean(by_task.values()))]
+        rows.append([str(row.cluster.ranks), str(row.seeds(runs)), *cells])
     return table(rows)
 
 

@@ -23,6 +23,7 @@ from shared.stored_runs import Runs, StoredRuns, add_options
 
 NAME = "ddp_cases"
 MEGABITS = 6
+CHOICES = {"averaging in": "averaged", "with gradients of": "compressed", "as exact": "exact"}
 
 
 def measure(case: str) -> dict:
@@ -72,8 +73,8 @@ def bars(runs: Runs) -> Iterator[Bar]:
             is_clear = has_remedy and all(run["exit_codes"]) and run["command_s"] < 60
             yield Bar(f"{name}: a clear error on all ranks within a minute", is_clear)
         elif losses := read_losses(run["ddp"]):
-            choices = re.findall("exact|without LASGD|averaging in", " ".join(run["messages"][0]))
-            choice = "averaged" if choices[-1:] == ["averaging in"] else "exact"
+            choices = re.findall("|".join(CHOICES), " ".join(run["messages"][0]))
+            choice = CHOICES[choices[-1]] if choices else "exact"
             pairs = zip(read_losses(run["lasgd"]), losses, strict=True)
             worst = max(1.0 if ours == ddp else ours / (ddp or 1e-9) for ours, ddp in pairs)
             yield Bar(f"{name}, {choice}: loss / DDP's", worst, at_most=1.05)

@@ -23,6 +23,8 @@ UNLIMITED = Link(12.5e9, 12.5e9)
 TIMEOUT_S = 3600.0
 AFTER_FAILURE_S = 10.0
 PORT = 29600
+NOT_AVERAGED = "exact DDP|with gradients of"
+"""Matches the lines that announce the safe state."""
 SECRET = {"LASGD_SECRET": os.urandom(16).hex()}
 _FIREWALL = """table ip firewall {
     chain inbound {

@@ -18,7 +18,7 @@ from statistics import median
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from ddp.hosts import PROGRAMS, UNLIMITED, run_on_hosts
+from ddp.hosts import NOT_AVERAGED, PROGRAMS, UNLIMITED, run_on_hosts
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
 
@@ -111,7 +111,11 @@ def speed_bars(name: str, results: Mapping[str, list[dict]]) -> Iterator[Bar]:
 def ordinary_bars(runs: Runs) -> Iterator[Bar]:
     texts = ["\n".join(run["messages"]) for run in runs.values()]
     label = f"{len(runs)} ordinary runs"
-    yield Bar(f"{label}: false alarms", sum("exact DDP" in text for text in texts), at_most=0)
+    yield Bar(
+        f"{label}: false alarms",
+        sum(bool(re.search(NOT_AVERAGED, text)) for text in texts),
+        at_most=0,
+    )
     yield Bar(f"{label}: false slow ranks", sum("was slower" in text for text in texts), at_most=0)
     switches = [len(re.findall("averaging in the back|continuing as", text)) for text in texts]
     yield Bar(f"{label}: most switches", max(switches), at_most=2)

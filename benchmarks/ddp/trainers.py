@@ -16,6 +16,7 @@ It needs root. public_trainers.py says how to set up the folder WORK.
 
 import functools
 import itertools
+import re
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,7 +28,7 @@ from statistics import median
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from census.runs import efficiency
-from ddp.hosts import UNLIMITED, link_for, run_on_hosts
+from ddp.hosts import NOT_AVERAGED, UNLIMITED, link_for, run_on_hosts
 from ddp.public_trainers import COMMITS, TRAINERS
 from shared.reporting import Bar, make_parser, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
@@ -150,7 +151,7 @@ def bars(stored: Runs) -> Iterator[Bar]:
             own_efficiency, speeds = compare(ours, stored)
             yield Bar(f"{name}, D = {delay}: efficiency", own_efficiency, at_least=min_efficiency)
             yield Bar(f"{name}, D = {delay}: speed", median(speeds), at_least=MIN_SPEED)
-    alarms = [run for run in stored.values() if "exact DDP" in " ".join(run["messages"])]
+    alarms = [run for run in stored.values() if re.search(NOT_AVERAGED, " ".join(run["messages"]))]
     yield Bar("false alarms", len(alarms), at_most=0)
 
 

@@ -91,7 +91,7 @@ def test_a_round_that_runs_out_of_memory_ends_and_the_averages_move(wire, alloca
     assert_equal_means(first, second)
     assert second.result["is_on_host"] and not first.result["is_on_host"]
     assert second.output.count("out of memory") == 1
-    assert "exact DDP" not in first.output
+    assert "continuing as" not in first.output
 
 
 @needs_simulated_device

@@ -47,7 +47,7 @@ def assert_one_model(finished, ranks=2):
     for result in results:
         assert result["averaged_steps"] >= 0.7 * STEPS, logs
         assert result["pauses"] >= 1, logs
-    assert "continuing as exact" not in logs[0]
+    assert "continuing as" not in logs[0]
     for key in ("checksum", "loss", "validations"):
         assert len({str(result.get(key)) for result in results}) == 1, (key, results)
 
@@ -65,6 +65,13 @@ def test_ddp_under_torchrun_finds_the_slow_link_and_learns_as_much_as_exact_ddp(
     assert "on the GPU" in finished.logs[0]
     exact = train(method="unpatched", link=mbit(10_000)).results[0]
     assert finished.results[0]["loss"] < 1.1 * exact["loss"]
+
+
+def test_compressed_gradients_give_one_model_that_learns():
+    results, logs = train(variables={"LASGD_DDP": "compressed"}, layout=(3, 1))
+    assert f"{STEPS} had compressed gradients" in logs[0]
+    assert len({result["checksum"] for result in results}) == 1
+    assert results[0]["loss"] < (0.55 if IS_REAL else 0.8) * results[0]["first_loss"]
 
 
 def test_ddp_under_lasgd_run():

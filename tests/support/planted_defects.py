@@ -133,7 +133,7 @@ DEFECTS = {
     "a fallback that leaves the replicas apart": Defect(
         "lasgd.ddp.choice.equalizing.wait_mean",
         keep_own_weights,
-        r"FAILED on ranks 0, 1 \(a fallback to exact DDP\): the replicas differ",
+        r"FAILED on ranks 0, 1 \(a fallback to one gradient\): the replicas differ",
     ),
     "a crash at the exit": Defect(
         "lasgd.selftest.checks.Checks.begin_long_round",

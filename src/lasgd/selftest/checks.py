@@ -73,7 +73,7 @@ class Checks:
             "bfloat16": lambda: self._train(self._create(dtype=torch.bfloat16)),
             "torch.compile": self.compiled,
             "a nearly full GPU": self.nearly_full,
-            "a fallback to exact DDP": self.fallback,
+            "a fallback to one gradient": self.fallback,
         }
 
     # Without communication
@@ -176,7 +176,7 @@ class Checks:
         return None
 
     def fallback(self) -> None:
-        """Changes from averaging to exact DDP, which must make the replicas equal."""
+        """Changes from averaging to the safe state, which must make the replicas equal."""
         training = self._create()
         self._train(training)
         for _ in range(BLOCK_STEPS):  # the evaluation has made the replicas equal

@@ -530,7 +530,7 @@ def _describe_lost(rank: int) -> str:
 
 
 def find_disagreement(statuses: dict[int, Status], passes: int) -> str:
-    """Describes a difference between the ranks that exact DDP could not repair, or returns ""."""
+    """Describes a difference between the ranks that no fallback could repair, or returns ""."""
     first = statuses[0]
     for rank, status in statuses.items():
         if status.event != first.event:

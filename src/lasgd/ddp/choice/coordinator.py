@@ -531,8 +531,8 @@ class Coordinator:
 
     def _wait_replicas_compared(self, reduction: Reduction) -> None:
         """Makes the weights equal if the ranks have loaded their own replicas. Collective."""
-        # Exact DDP would keep them different. A program that asks for exact DDP or has its own hook
-        # may want that. Sharded models have a check of their own (shard_copies.py).
+        # One gradient would keep them different. A program that asks for exact DDP or has its own
+        # hook may want that. Sharded models have a check of their own (shard_copies.py).
         is_exempt = reduction.grid or reduction.is_joining or reduction.find_need_for_exact()
         is_compared = self.has_equal_replicas and not is_exempt
         own = Samples(reduction.parameters).wait_checksum() if is_compared else 0
@@ -612,7 +612,7 @@ class Coordinator:
             self._kind = "switch"
             self.monitor.totals.sent_bytes += background.averager.group.bytes_sent
             background.close()
-            # Its parts refer to each other, and exact DDP or a new averager may need their memory.
+            # Its parts refer to each other, and DDP or a new averager may need their memory.
             del background
             gc.collect()
         for reduction in self._reductions:

@@ -1,4 +1,4 @@
-"""Measures how long the steps wait, and from that chooses between exact DDP and averaging.
+"""Measures how long the steps wait, and from that chooses between the safe state and averaging.
 
 An iteration is one pass or, if several wrappers take turns, their passes until each has had one.
 `IterationTimer` measures it on each rank. `Choice` has no I/O: all ranks feed it the same
