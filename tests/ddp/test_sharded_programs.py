@@ -134,7 +134,7 @@ def test_a_fallback_within_an_accumulation_leaves_the_replicas_equal(run):
 def test_a_failure_in_the_rounds_of_any_column_is_noticed_by_all_ranks(run):
     first = run("failing_column")[0]
     assert FALLBACK in first.output and "averaging has stopped" in first.output
-    assert first.result["averaged"] > 100
+    assert first.output.count("averaging in the background") == 2
 
 
 def test_unlike_data_ends_the_averaging(run):

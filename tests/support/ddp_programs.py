@@ -50,7 +50,8 @@ def batch(size=48, generator=OWN):
 
 def mlp(outputs=6, width=96):
     layers = [nn.Linear(24, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU()]
-    return nn.Sequential(*layers, nn.Linear(width, outputs)).to(DEVICE)
+    model = nn.Sequential(*layers, nn.Linear(width, outputs))
+    return model if DEVICE == "cpu" else model.to(DEVICE)  # a model on the meta device stays there
 
 
 class Training:

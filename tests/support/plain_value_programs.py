@@ -212,7 +212,7 @@ def other_collectives_of_shards():
 
 def addresses_of_unallocated_shards():
     with torch.device("meta"):
-        model = shard(nn.Sequential(nn.Linear(24, 8)))
+        model = shard(mlp())
     return {"address": model[0].weight.to_local().data_ptr()}
 
 
