@@ -151,6 +151,7 @@ def test_a_run_can_be_watched_and_its_mean_model_is_identical_on_all_ranks(run, 
     assert biases[0] != biases[1] and first.result["mean_bias"] == pytest.approx(sum(biases) / 2)
 
     stats = first.result["stats"]
+    assert stats.pop("lasgd/compressed_steps") == 0
     assert all(isinstance(value, int | float) and value > 0 for value in stats.values()), stats
     assert stats["lasgd/saved_s"] == pytest.approx(0.13 * stats["lasgd/averaged_steps"], rel=0.1)
     assert read_status(tmp_path / "run") == "finished"

@@ -27,7 +27,7 @@ class Machine:
         self.state = UnaveragedState([self.frozen], buffers, [self.weight], [0, 1])
 
     def status(self):
-        numbers = [sum_hyperparameters(self.optimizer)]
+        numbers = sum_hyperparameters([self.optimizer])
         return self.state.add_pass(Status("pass", hyperparameters=numbers))
 
 
@@ -98,9 +98,9 @@ def test_after_a_difference_a_step_has_the_rates_of_rank_0_and_the_program_keeps
     groups = [{"params": [torch.zeros(1)], "lr": lr} for lr in (0.1, 0.3)]
     optimizer = torch.optim.SGD(groups)
     rates = SharedRates()
-    statuses = {0: Status("pass", hyperparameters=[{"lr": 0.8}])}
+    statuses = {0: Status("pass", rates=[0.8], hyperparameters={"lr": 0.8})}
     for other, expected in [(0.8, [0.1, 0.3]), (0.4, [0.2, 0.6]), (0.8, [0.2, 0.6])]:
-        rates.follow([optimizer], statuses | {1: Status("pass", hyperparameters=[{"lr": other}])})
+        rates.follow([optimizer], statuses | {1: Status("pass", hyperparameters={"lr": other})})
         rates.before_step(optimizer)
         rates.before_step(optimizer)
         assert [group["lr"] for group in optimizer.param_groups] == pytest.approx(expected)

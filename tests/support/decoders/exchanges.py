@@ -260,7 +260,7 @@ def pass_statuses() -> Process:
 def pass_status_seeds() -> list[bytes]:
     times = [IterationTimes(0.1, 0.05, "exact")]
     status = Status("pass", "", 2, False, Resumed(5, True, 0.1), times, [(0, "0f" * 64)])
-    status = status._replace(projections=[(0, 4, "803f" * 251)], hyperparameters=[{"lr": 0.1}])
+    status = status._replace(projections=[(0, 4, "803f" * 251)], hyperparameters={"lr": 0.1})
     status = status._replace(checksums=[[(0, 7)]], wait_ratio=0.5)
     stall = Status("stall", position=Position(1, 1, {"0": (2, "allreduce")}))
     return [sequence(encode(status), encode(stall), encode(Status("end")))]

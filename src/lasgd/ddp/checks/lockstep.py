@@ -191,8 +191,10 @@ class Status(NamedTuple):
     resumed: Resumed | None = None
     times: Sequence[IterationTimes] = ()
     signs: Sequence[Signs] = ()
-    hyperparameters: Sequence[Mapping[str, float]] = ()
-    """For each optimizer that is or was averaged, the sums over its groups."""
+    rates: Sequence[float] = ()
+    """The sum of the learning rates of each optimizer that is or was averaged."""
+    hyperparameters: Mapping[str, float] = {}
+    """The sums over all groups of those optimizers."""
     checksums: Sequence[Checksums] = ()
     has_mask: bool = False
     wait_ratio: Amount = 0.0

@@ -200,7 +200,8 @@ class OptimizerWatch:
         """Returns the status of a pass, with what has happened since the previous one."""
         problem = self._find_problem(self.averaged) if self.is_averaging else ""
         status = Status("pass", problem, self._steps, self._has_changed, self._resumed)
-        status = status._replace(hyperparameters=list(map(sum_hyperparameters, self.averaged)))
+        rates = list(map(total_lr, self.averaged))
+        status = status._replace(rates=rates, hyperparameters=sum_hyperparameters(self.averaged))
         # This pass may also be that of a closure.
         is_synchronized = self._has_changed_after_pass or (self._has_changed and self.is_stepping)
         self._has_changed = self._has_changed_after_pass = False
@@ -311,14 +312,14 @@ class SharedRates:
     def follow(self, optimizers: Sequence[Optimizer], statuses: Mapping[int, Status]) -> None:
         """Takes the statuses of a pass, which have the hyperparameters of the `optimizers`."""
         if self.shared or find_different_hyperparameter(statuses):
-            rates = (each.get("lr", 0.0) for each in statuses[0].hyperparameters)
-            self.shared.update(zip(optimizers, rates, strict=False))
+            self.shared.update(zip(optimizers, statuses[0].rates, strict=False))
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Replaces the learning rates, if the optimizer follows rank 0."""
         self.after_step()  # `super().step` runs the hooks too
         if optimizer in self.shared and (own := total_lr(optimizer)):
-            self._originals = [(group, group["lr"]) for group in optimizer.param_groups]
+            groups = (group for group in optimizer.param_groups if group.get("lr") is not None)
+            self._originals = [(group, group["lr"]) for group in groups]
             for group, rate in self._originals:
                 group["lr"] = rate / own * self.shared[optimizer]
 
@@ -420,7 +421,7 @@ def find_skipped(statuses: Mapping[int, Status]) -> str:
 
 def total_lr(optimizer: Optimizer) -> float:
     """Returns the sum of the learning rates, except GPU tensors, which would synchronize."""
-    return sum_hyperparameters(optimizer).get("lr", 0.0)
+    return sum_hyperparameters([optimizer]).get("lr", 0.0)
 
 
 def _read_structure(optimizer: Optimizer) -> list[Any]:

@@ -180,10 +180,10 @@ def _is_scattered(is_zero: np.ndarray) -> bool:
     return int(rest.sum()) > max(1, MIN_ZEROED_SHARE * is_zero.size)
 
 
-def sum_hyperparameters(optimizer: Optimizer) -> dict[str, float]:
+def sum_hyperparameters(optimizers: Iterable[Optimizer]) -> dict[str, float]:
     """Sums the numbers of all groups by key, except those on a GPU, which would synchronize."""
     totals = defaultdict[str, float](float)
-    for group in optimizer.param_groups:
+    for group in (each for optimizer in optimizers for each in optimizer.param_groups):
         for key, value in group.items():
             for each in value if type(value) is tuple else [value]:
                 is_scalar = isinstance(each, Tensor) and each.is_cpu and each.numel() == 1
@@ -194,12 +194,12 @@ def sum_hyperparameters(optimizer: Optimizer) -> dict[str, float]:
 
 def find_different_hyperparameter(statuses: Mapping[int, Status]) -> str:
     """Returns a key of the parameter groups whose values differ between the nodes, or ""."""
+    first = statuses[0].hyperparameters
     for status in statuses.values():
-        for first, own in zip(statuses[0].hyperparameters, status.hyperparameters, strict=False):
-            for key, value in own.items():
-                # Machines may round a schedule differently.
-                if not math.isclose(value, first.get(key, value), rel_tol=1e-6, abs_tol=1e-15):
-                    return key
+        for key, value in status.hyperparameters.items():
+            # Machines may round a schedule differently.
+            if not math.isclose(value, first.get(key, value), rel_tol=1e-6, abs_tol=1e-15):
+                return key
     return ""
 
 

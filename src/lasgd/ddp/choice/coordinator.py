@@ -292,6 +292,7 @@ class Coordinator:
 
         if reduction.is_joining:  # on all ranks, so they need not compare their statuses first
             self._lockstep.allow_other_calls()
+            self._optimizers.rates.shared.clear()  # the schedules now differ by design
             if self.background:
                 self._move(Event.OBSTACLE, UNEVEN_INPUTS)
         # In the safe state, the ranks wait for each other in the all-reduce anyway.

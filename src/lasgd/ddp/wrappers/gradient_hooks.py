@@ -190,6 +190,8 @@ class DdpReduction(Reduction):
             return noop_hook(None, bucket)
         if self._active_share != 1:
             bucket.buffer().div_(self._active_share)
+        if not self._is_in_pass:  # it is being captured in a graph, and cannot be timed
+            return allreduce_hook(self._group, bucket)
         if self.is_compressed and not bucket.buffer().is_sparse:
             future = self._submit(bucket)
         else:
