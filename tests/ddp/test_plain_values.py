@@ -92,7 +92,8 @@ def test_no_value_is_changed_or_stopped_because_it_equals_a_number_from_shards(r
 
 @smoke
 def test_pytorch_still_recognizes_its_constructors_and_loads_a_marked_number(run):
-    expected = {"device": "meta", "sums": [2, 2], "is_scaled": True, "is_saved": True}
+    expected = {"device": "meta", "sums": [2, 2], "is_scaled": True}
+    expected |= {"is_saved": True, "is_dumped": True}
     assert [rank.result for rank in run("uses_constructors", MODERATE)] == [expected] * 2
 
 

@@ -82,7 +82,9 @@ def shard(monkeypatch):
     owner = SimpleNamespace(
         share=lambda value, power=1: value * 0.25**power,
         mark_result=lambda function, tensor, result: result,
-        add_marked=lambda number: None,
+        add_marked=lambda number, is_result: None,
+        add_used=lambda number: None,
+        is_lost=lambda number: False,
     )
     monkeypatch.setattr(Number, "observer", owner, raising=False)
     monkeypatch.setattr(marks.Marked, "owner", owner, raising=False)
@@ -112,6 +114,18 @@ def test_a_write_to_a_marked_view_reaches_the_shard_which_stays_plain():
 def test_a_statistic_carries_the_value_of_a_shard_of_a_quarter(shard, compute, value, plain_value):
     statistic = compute(shard)
     assert (statistic.item(), statistic.plain_value.item()) == (value, plain_value)
+
+
+def test_writes_through_older_views_and_arrays_reach_the_plain_value(shard):
+    totals = torch.zeros(4)
+    array = totals.numpy()
+    loss, first, second, _ = totals
+    for _ in range(2):
+        first += shard.sum()
+        loss += 3
+        second += shard.sum()
+        array[3] += 1
+    assert (1 * totals).plain_value.tolist() == [6, 3.5, 3.5, 2]
 
 
 def test_a_value_for_each_row_or_element_is_no_statistic(shard):

@@ -357,7 +357,7 @@ def buffers():
         assert module.queue.tolist() == [*range(step + 1), *[0] * (99 - step)]
 
     training.run(write)
-    assert not coordinator()._reductions[0].different_buffers
+    assert lasgd.stats()["lasgd/is_averaging"]
 
     module.register_buffer("total", torch.zeros(()))
     module.register_forward_hook(

@@ -142,6 +142,14 @@ def grows_its_mask():
     return training.result() | {"mask": fingerprint([mask]), **counts()}
 
 
+def prunes_once_by_its_gradient():
+    program = Program().train(20)
+    weight = program.module[2].weight
+    importance = (weight * weight.grad).abs()
+    mask = importance > importance.median()
+    return summary(program.train(60, lambda: weight.data.mul_(mask)))
+
+
 def evaluates_in_a_fork():
     program = Program().train(40)
     context = multiprocessing.get_context("fork")

@@ -10,6 +10,7 @@ import json
 import math
 import os
 import random
+import statistics
 import sys
 import time
 import warnings
@@ -20,6 +21,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
+import yaml
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.device_mesh import init_device_mesh
@@ -111,6 +113,11 @@ def sums_of_shards():
     counts[2:].fill_(weights[0].norm().item() ** 2)
     sums["assigned numbers"] = summed(counts)
     sums["filled"] = summed(torch.full((2,), weights[0].numel()))
+    sums["bytes"] = summed(torch.scalar_tensor(round(weights[0].nbytes / 4, 1)))
+    sums["filled shape"] = summed(torch.full(first.shape, fill_value=1.0)[0].clone())
+    gathered = [None] * WORLD_SIZE
+    dist.all_gather_object(gathered, {"elements": weights[0].numel()})  # noqa: TID251
+    sums["objects"] = sum(each["elements"] for each in gathered)
     sums["added number"] = summed(loss + weights[0].norm().item() ** 2)
     sums["size as a size"] = summed(torch.ones(weights[0].shape[0]).view(-1)[:2].clone())
 
@@ -169,6 +176,9 @@ def other_collectives_of_shards():
     def sums():
         return [each.sum().item() for each in all_locals]
 
+    def counts():
+        return [each.numel() for each in all_locals]
+
     def sizes():
         return [each.shape.numel() for each in all_locals]
 
@@ -197,6 +207,12 @@ def other_collectives_of_shards():
         "fsum": lambda: dist.all_reduce(torch.tensor(math.fsum(sums()))),
         "old constructor": lambda: dist.all_reduce(torch.Tensor([local.norm().item() ** 2 / 3])),
         "shapes": lambda: dist.all_reduce(torch.tensor(sum(sizes()))),
+        "float accumulator": lambda: dist.all_reduce(torch.tensor(sum(counts(), 0.0))),
+        "int": lambda: dist.all_reduce(torch.tensor([int((local > 0).sum()), local.numel()])),
+        "len": lambda: dist.all_reduce(torch.tensor(sum(len(each) for each in all_locals))),
+        "mean by len": lambda: dist.all_reduce(local.sum() / len(local)),
+        "LongTensor": lambda: dist.all_reduce(torch.LongTensor([sum(counts())])),
+        "statistics": lambda: dist.all_reduce(torch.tensor(2 * statistics.mean(sums()))),
         "pickled float": lambda: dist.all_gather_object([None] * WORLD_SIZE, [float(local.norm())]),  # noqa: TID251
         "loss": lambda: dist.all_reduce(loss.detach(), group=own_mesh.get_group()),
     }
@@ -329,6 +345,7 @@ def uses_constructors():
         "sums": [function(torch.ones(1)).item() for function in functions],
         "is_scaled": scale(torch.ones(1), size).item() == size,
         "is_saved": torch.load(f"sizes {RANK}")["size"] == size,
+        "is_dumped": yaml.safe_dump([size]) == yaml.dump([size]) == f"- {size}\n",
     }
 
 

@@ -21,7 +21,13 @@ from torch import Tensor
 from torch.overrides import get_default_nowrap_functions
 from torch.utils._pytree import tree_leaves, tree_map
 
-from lasgd.ddp.checks.shard_numbers import Number, has_number, own_value, plain_number
+from lasgd.ddp.checks.shard_numbers import (
+    Number,
+    has_number,
+    own_value,
+    plain_number,
+    plain_operand,
+)
 
 MAX_STATISTIC_ELEMENTS = 4096
 
@@ -39,7 +45,7 @@ FIRST_ONLY = {"to", "type_as", "view_as", "expand_as", "reshape_as"}
 NUMBERS = {"item", "tolist", "numpy", "__array__", "__float__", "__int__"}
 MEMORY = {"data_ptr", "untyped_storage", "storage", "__dlpack__"}
 """Other libraries read a tensor through these, as safetensors does."""
-SIZES = {"numel", "nelement", "shape", "size"}
+SIZES = {"numel", "nelement", "nbytes", "shape", "size", "__len__"}
 IN_PLACE = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ipow__"}
 ARITHMETIC = re.compile("[ri]?(add|sub|mul|div|truediv|pow)|fill|setitem|(new_)?full(_like)?")
 """These take the value of a marked number. Others, such as `view`, take it as a size."""
@@ -67,6 +73,8 @@ class Marked(Tensor):
 
     plain_value: Tensor | None = None
     """The value of a statistic in the plain program. It is exact in a sum over all ranks."""
+    seen: tuple[Tensor, Tensor] | None = None
+    """Its own and its plain value when they last agreed, if it may have aliases without a mark."""
     source: Tensor | None = None
     """The plain program's own object, if this is a `marked_view` of it."""
     owner: ClassVar[Owner]
@@ -81,7 +89,7 @@ class Marked(Tensor):
 
     def __setattr__(self, name: str, value: Any) -> None:
         # An assignment to `data`, for example, would otherwise not reach the model.
-        if self.source is not None and name not in ("plain_value", "source", "__class__"):
+        if self.source is not None and name not in ("plain_value", "seen", "source", "__class__"):
             setattr(self.source, name, _unmarked_leaf(value))
         super().__setattr__(name, value)
 
@@ -134,8 +142,8 @@ def mark(tensor: Any, plain_value: Tensor | None = None) -> Any:
 def unmark(tensor: Tensor) -> None:
     """Removes the mark of a tensor in place, and that of the tensor of which it is a full view."""
     if isinstance(tensor, Marked):
-        vars(tensor).pop("plain_value", None)
-        vars(tensor).pop("source", None)
+        for name in ("plain_value", "seen", "source"):
+            vars(tensor).pop(name, None)
         tensor.__class__ = Tensor  # pyright: ignore[reportAttributeAccessIssue]
     if tensor._base is not None and unmarked(tensor._base).numel() == tensor.numel():
         unmark(tensor._base)
@@ -159,6 +167,8 @@ def _call(function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         is_collective = module.startswith("torch.distributed")
         is_attribute = function in get_default_nowrap_functions() or name == "__set__"
         gives_number = name in NUMBERS or name in MEMORY or name in SIZES
+        if gives_number:
+            follow_writes(args[0])
         is_new = name.startswith("new_") and not has_number(args[2:])
         if not (is_collective or is_attribute or gives_number or is_new):
             return _call_and_mark(function, name, args, kwargs)
@@ -195,14 +205,23 @@ def _call_and_mark(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     sources = [each for each in operands if isinstance(each, Marked)]
     shards = [each for each in sources if each.plain_value is None]
 
+    for tensor in sources + was_plain:
+        follow_writes(tensor)
+
     plain_values = []
-    is_arithmetic = bool(ARITHMETIC.fullmatch(operation))
     # The operand comes last. An index or a size that precedes it must keep its own value.
-    takes_number = is_arithmetic and has_number((args[-1:], kwargs))
-    if (sources or takes_number) and not shards:
-        plain = (*args[:-1], *tree_map(plain_number, args[-1:])), tree_map(plain_number, kwargs)
-        plain_values = _repeat(function, *(plain if takes_number else (args, kwargs)), is_in_place)
+    numbers = [each for each in (*args[-1:], *kwargs.values()) if isinstance(each, Number)]
+    is_arithmetic = bool(ARITHMETIC.fullmatch(operation))
+    if (sources or (numbers and is_arithmetic)) and not shards:
+        plain_args, plain_kwargs = args, kwargs
+        if is_arithmetic:
+            plain_args = *args[:-1], *(plain_operand(operation, each) for each in args[-1:])
+            plain_kwargs = {key: plain_number(each) for key, each in kwargs.items()}
+        plain_values = _repeat(function, plain_args, plain_kwargs, is_in_place)
     result = _call_unmarked(function, args, kwargs)
+    for target in written:
+        if isinstance(target, Marked):
+            _note_seen(target)
     if not (shards or plain_values):  # such as activations that a statistic has scaled
         return result
     outputs = [each for each in tree_leaves(result) if isinstance(each, Tensor)] or written
@@ -211,7 +230,8 @@ def _call_and_mark(function: Any, name: str, args: Any, kwargs: Any) -> Any:
     for output, plain_value in itertools.zip_longest(outputs, plain_values[: len(outputs)]):
         mark(output, plain_value)
     for output in was_plain:
-        _mark_base(output)
+        if isinstance(output, Marked):
+            _mark_base(output)
     return result
 
 
@@ -264,12 +284,43 @@ def _reduce(operation: str, args: Any, kwargs: Any, shards: int, output: Any) ->
 
 def _mark_base(view: Any) -> None:
     """Marks the plain tensor into which a shard has been written, as in `sums[0].add_(x)`."""
-    base = view._base
-    if base is None:
-        return
-    plain_value = None
-    if view.plain_value is not None and base.is_contiguous():
-        plain_value = base.detach().clone()
-        offset = int(view.storage_offset() - base.storage_offset())
-        plain_value.as_strided(view.shape, view.stride(), offset).copy_(view.plain_value)
-    mark(base, plain_value)
+    base = view if view._base is None else view._base
+    if base is not view:
+        plain_value = None
+        if view.plain_value is not None and base.is_contiguous():
+            # Another view may have marked it already.
+            plain_value = getattr(base, "plain_value", None)
+            plain_value = base.detach().clone() if plain_value is None else plain_value
+            offset = int(view.storage_offset() - base.storage_offset())
+            part = plain_value.as_strided(view.shape, view.stride(), offset)
+            view.plain_value = part.copy_(view.plain_value)
+        mark(base, plain_value)
+    if getattr(base, "plain_value", None) is not None and base.dtype is not torch.bool:
+        base.seen = base.detach().clone(), base.plain_value.clone()
+
+
+def _find_watched(tensor: Tensor) -> Any:
+    base = tensor if tensor._base is None else tensor._base
+    is_watched = isinstance(base, Marked) and base.seen is not None and base.plain_value is not None
+    return base if is_watched else None
+
+
+def _note_seen(tensor: Tensor) -> None:
+    if (base := _find_watched(tensor)) is not None:
+        base.seen = base.detach().clone(), base.plain_value.clone()
+
+
+@torch.no_grad()
+def follow_writes(tensor: Tensor) -> None:
+    """Passes on to the plain value what has been written through an alias without a mark.
+
+    That is a view or an array that the program has taken before the tensor was marked.
+    """
+    with torch._C.DisableTorchFunctionSubclass():
+        if (base := _find_watched(tensor)) is not None:
+            own, plain = base.detach(), base.plain_value
+            earlier, earlier_plain = base.seen
+            followed = own.where(plain == earlier, plain + (own - earlier))
+            # An alias with a mark, such as `data`, has changed both values.
+            plain.copy_(followed.where(plain == earlier_plain, plain))
+            _note_seen(base)

@@ -1,8 +1,9 @@
-"""Lets PyTorch's constructors and `torch.save` handle the marked numbers of shard_numbers.py."""
+"""Lets PyTorch's constructors, `torch.save` and PyYAML handle the marked numbers."""
 
 from __future__ import annotations
 
 import functools
+import math
 import sys
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -11,11 +12,18 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.utils._device import _device_constructors
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils.weak import WeakIdKeyDictionary
+from wrapt import register_post_import_hook
 
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, mark, unmarked
 from lasgd.ddp.checks.shard_numbers import Number, has_number, own_value, plain_number
 from lasgd.ddp.interception.attributes import replace
+
+CONSTRUCTORS = ("tensor", "as_tensor", "asarray", "scalar_tensor")
+
+constructed = WeakIdKeyDictionary()
+"""The small tensors that those have made of numbers without a mark, while marked ones existed."""
 
 
 @functools.cache
@@ -24,12 +32,22 @@ def follow_numbers() -> None:
     # PyTorch recognizes its constructors by identity, in tables that it fills at their first use.
     _device_constructors()
     script = sys.modules.get("torch.jit._builtins")  # TorchScript is being removed
-    for owner, name in ((torch, "tensor"), (torch, "as_tensor"), (Tensor, "new_tensor")):
+    for owner, name in [*((torch, name) for name in CONSTRUCTORS), (Tensor, "new_tensor")]:
         symbol = script and script._find_builtin(getattr(owner, name))
         replace(owner, name, _constructing)
         if script and symbol:
             script._register_builtin(getattr(owner, name), symbol)
     replace(torch.serialization, "_save", _saving)
+    register_post_import_hook(_register_with_yaml, "yaml")
+
+
+def _register_with_yaml(yaml: Any) -> None:
+    for kind in (yaml.representer.SafeRepresenter, yaml.representer.Representer):
+        kind.add_multi_representer(Number, lambda dumper, n: dumper.represent_data(own_value(n)))
+
+
+def _is_nan(leaf: Any) -> bool:
+    return isinstance(leaf, float) and math.isnan(leaf)
 
 
 def _constructing(original: Callable) -> Callable:
@@ -38,10 +56,15 @@ def _constructing(original: Callable) -> Callable:
         result = original(*args, **kwargs)
         if torch.compiler.is_compiling() or not Number.is_in_use:
             return result
-        if result.numel() <= MAX_STATISTIC_ELEMENTS and has_number((args, kwargs)):
-            args, kwargs = tree_map(plain_number, (args, kwargs))
-            mark(result, unmarked(original(*args, **kwargs)).detach().to(result.dtype))
-        return result
+        if result.numel() > MAX_STATISTIC_ELEMENTS:
+            return result
+        if not has_number((args, kwargs)):
+            constructed[result] = True
+            return result
+        args, kwargs = tree_map(plain_number, (args, kwargs))
+        if not result.is_floating_point() and any(map(_is_nan, tree_leaves(args))):
+            return mark(result)  # its plain value is unknown
+        return mark(result, unmarked(original(*args, **kwargs)).detach().to(result.dtype))
 
     return construct
 

@@ -27,8 +27,8 @@ from lasgd.averaging.compression.codecs import tile_size
 from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.lockstep import ranks_of
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
-from lasgd.ddp.checks.number_hooks import follow_numbers
-from lasgd.ddp.checks.shard_numbers import Number, mark_number
+from lasgd.ddp.checks.number_hooks import constructed, follow_numbers
+from lasgd.ddp.checks.shard_numbers import Number, mark_number, plain_number
 from lasgd.ddp.checks.untraced_sums import UntracedSums
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.interception.attributes import replace
@@ -120,7 +120,12 @@ class OwnShards:
         # Optimizers keep asking for sizes, their kernels take addresses, and so does a compiler.
         is_library = self._coordinator.is_in_step or torch.compiler.is_compiling()
         if function in marks.SIZES:
-            return result if is_library or plain_value is not None else self._mark_size(result)
+            if is_library or plain_value is not None:
+                return result
+            if function == "__len__":  # whose result Python turns into a plain int
+                self.add_lost(result)
+                return result
+            return self._mark_size(result)
         if function in marks.MEMORY:
             if not is_library:
                 self._add_unknown_reading()  # the memory may have been freed, or never allocated
@@ -132,7 +137,10 @@ class OwnShards:
             return tree_map(mark_number, result, plain_value.tolist())
         if isinstance(result, np.ndarray):
             self._arrays.append(weakref.ref(result))
-        self.add_lost()
+        if isinstance(result, int | float):
+            self.add_lost(result)
+        else:
+            self._lose_mark()
         return result
 
     def _mark_size(self, size: Any) -> Any:
@@ -143,22 +151,39 @@ class OwnShards:
         self._untraced.add_shape(size.numel())
         return torch.Size([self._mark_size(size[0]), *size[1:]])
 
-    def add_marked(self, number: float) -> None:
-        """Implements `shard_numbers.Observer`."""
-        self._untraced.add_marked(number)
-
-    def add_lost(self) -> None:
-        """Notes that a value has left the shards without its mark."""
+    def _lose_mark(self) -> None:
+        """Notes that a fraction may have left the shards without its mark."""
         self._untraced.has_lost_mark = True
         # What the first machine alone reads, as for a log, cannot be counted twice.
         if self._cluster.rank != self._column[0]:
             self._coordinator.obstacle = UNTRACED_READING
 
+    # `shard_numbers.Observer`
+
+    def add_marked(self, number: Number, is_result: bool) -> None:
+        """Notes a new marked number."""
+        self._untraced.add_marked(number, is_result)
+
+    def add_used(self, number: Number) -> None:
+        """Notes that a number has passed its mark on."""
+        self._untraced.add_used(number)
+
+    def add_lost(self, number: float) -> None:
+        """Notes that a number has lost its mark."""
+        if number % 1:
+            self._lose_mark()
+        else:
+            self._untraced.add_lost(number)
+
+    def is_lost(self, number: float) -> bool:
+        """Returns whether a number is equal to a count that has lost its mark."""
+        return number in self._untraced.lost
+
     def add_compiled_reading(self) -> None:
         """Notes that code which is being compiled takes local shards, with unknown values."""
         if not self._coordinator.is_in_step:
             self._has_compiled_reading = True
-            self.add_lost()
+            self._lose_mark()
             self._add_unknown_reading()
 
     def _add_unknown_reading(self) -> None:
@@ -179,9 +204,11 @@ class OwnShards:
 
     def _marking_objects(self, serialize: Any) -> Any:
         def serialize_and_mark(value: Any, *args: Any, **kwargs: Any) -> Any:
-            content, size = serialize(value, *args, **kwargs)
             leaves = tree_leaves(value)
-            has_shards = any(isinstance(each, Marked | Number) for each in leaves)
+            plain = [each.plain_value for each in leaves if isinstance(each, Number)]
+            value = tree_map(plain_number, value) if plain else value
+            content, size = serialize(value, *args, **kwargs)
+            has_shards = any(isinstance(each, Marked) for each in leaves) or np.isnan(plain).any()
             if has_shards or any(each is array() for each in leaves for array in self._arrays):
                 marks.mark(content)
             floats = [each for each in leaves if type(each) is float]
@@ -247,6 +274,7 @@ class OwnShards:
 
     def _prepare(self, tensor: Marked, name: str, is_sum: bool, group: Any) -> None:
         """Changes a marked input so that the collective is right, or raises ConfigurationError."""
+        marks.follow_writes(tensor)
         values = marks.unmarked(tensor).data
         if name not in REDUCTIONS:
             # A flag or a mean means the same for any shard, and so does one rank's own statistic.
@@ -257,9 +285,12 @@ class OwnShards:
         self._require_rows(group)
         if not is_sum:
             return
-        if tensor.plain_value is None:
+        plain_value = tensor.plain_value
+        # NaN stands for an unknown value. Only a program with marked numbers or `len` has any.
+        may_be_unknown = Number.is_in_use or self._untraced.lost
+        if plain_value is None or (may_be_unknown and (plain_value.isnan() > values.isnan()).any()):
             self._refuse("a sum that lasgd cannot trace")
-        values.copy_(tensor.plain_value)
+        values.copy_(plain_value)
 
     def _check_untraced(self, call: Call, tensor: Tensor) -> None:
         """Stops a sum or a gather of numbers that may come from shards, although unmarked."""
@@ -271,10 +302,16 @@ class OwnShards:
         version = None if tensor.is_inference() else tensor._version
         is_result = version is not None and self._summed.get(tensor) == version
         self._summed[tensor] = version
+        is_constructed = tensor in constructed
+        if isinstance(tensor, Marked) and tensor.plain_value is not None:
+            marks.follow_writes(tensor)
+            values = marks.unmarked(tensor).detach()
+            tensor = values.where(values == tensor.plain_value, 0)  # its elements without a mark
+            is_constructed = True
         if is_result or not _may_hold_numbers(tensor):
             return
         place = self._untraced.find_place(hash_stack(), tensor)
-        must_stop, own = self._untraced.select(place, tensor)
+        must_stop, own = self._untraced.select(place, tensor, is_constructed)
         if must_stop:
             self._refuse(UNTRACED_SUM)
 

@@ -6,6 +6,7 @@ value in the plain program, which arithmetic passes on, and so does a tensor tha
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 from collections.abc import Callable
@@ -19,17 +20,25 @@ BINARY = ("add", "sub", "mul", "truediv", "floordiv", "mod", "pow")
 class Observer(Protocol):
     """Learns where the numbers go."""
 
-    def add_marked(self, number: float) -> None:
-        """Notes a new marked number, whose mark compiled code such as `math.fsum` would ignore."""
+    def add_marked(self, number: Number, is_result: bool) -> None:
+        """Notes a new number, whose mark compiled code such as `math.fsum` would ignore."""
 
-    def add_lost(self) -> None:
-        """Notes that a fraction has lost its mark."""
+    def add_used(self, number: Number) -> None:
+        """Notes that a number has passed its mark on."""
+
+    def add_lost(self, number: float) -> None:
+        """Notes that a number has lost its mark."""
+
+    def is_lost(self, number: float) -> bool:
+        """Returns whether a number is equal to one that has lost its mark."""
+        ...
 
 
 class Number:
     """The base of the marked `int` and `float`."""
 
-    plain_value: Any
+    plain_value: Any = math.nan
+    """NaN if it is unknown, as for an instance that `statistics.mean` has created."""
     observer: ClassVar[Observer]
     is_in_use: ClassVar[bool] = False
     """Whether any exists, so that arguments have to be searched for them."""
@@ -40,11 +49,22 @@ class Number:
     def __deepcopy__(self, memo: Any) -> Number:
         return self
 
+    def __int__(self) -> int:
+        self.observer.add_lost(own_value(self))
+        return int(own_value(self))
+
+    def __float__(self) -> float:
+        self.observer.add_lost(own_value(self))
+        return float(own_value(self))
+
     def __neg__(self) -> Any:
-        return mark_number(-own_value(self), -self.plain_value)
+        return _compute(operator.neg, self)
 
     def __abs__(self) -> Any:
-        return mark_number(abs(own_value(self)), abs(self.plain_value))
+        return _compute(abs, self)
+
+    def __round__(self, digits: int | None = None) -> Any:
+        return _compute(functools.partial(round, ndigits=digits), self)
 
 
 class _Int(Number, int):
@@ -52,19 +72,17 @@ class _Int(Number, int):
 
 
 class _Float(Number, float):
-    def __float__(self) -> float:
-        self.observer.add_lost()
-        return own_value(self)
+    pass
 
 
-def mark_number(number: Any, plain_value: Any) -> Any:
+def mark_number(number: Any, plain_value: Any, is_result: bool = False) -> Any:
     """Returns a marked copy of an int or a float, unless the plain program has the same."""
     if type(number) not in (int, float) or number == plain_value:
         return number
     marked = _Int(number) if type(number) is int else _Float(number)
     marked.plain_value = plain_value
     Number.is_in_use = True
-    Number.observer.add_marked(number)
+    Number.observer.add_marked(marked, is_result)
     return marked
 
 
@@ -82,19 +100,33 @@ def own_value(leaf: Any) -> Any:
 
 def plain_number(leaf: Any) -> Any:
     """Returns the plain program's value of a marked number, and anything else as it is."""
-    return leaf.plain_value if isinstance(leaf, Number) else leaf
+    if not isinstance(leaf, Number):
+        return leaf
+    leaf.observer.add_used(leaf)
+    return leaf.plain_value
+
+
+def plain_operand(operation: str, operand: Any) -> Any:
+    """Like `plain_number`, but NaN for a divisor that may be a shard's size without its mark."""
+    is_divisor = "div" in operation and type(operand) in (int, float)
+    return math.nan if is_divisor and Number.observer.is_lost(operand) else plain_number(operand)
+
+
+def _compute(operation: Callable, *operands: Any) -> Any:
+    result = operation(*map(own_value, operands))
+    name = getattr(operation, "__name__", "")
+    try:
+        plain_value = operation(*(plain_operand(name, each) for each in operands))
+    except (ArithmeticError, ValueError):  # the plain program's shard may be empty
+        plain_value = math.nan
+    return mark_number(result, plain_value, is_result=True)
 
 
 def _passing_on(operation: Callable[[Any, Any], Any], is_reflected: bool) -> Callable:
     def method(self: Number, other: Any) -> Any:
         if not isinstance(other, int | float):
             return NotImplemented
-        operands = (other, self) if is_reflected else (self, other)
-        result = operation(*map(own_value, operands))
-        try:
-            return mark_number(result, operation(*map(plain_number, operands)))
-        except ArithmeticError:  # the plain program's shard may be empty
-            return mark_number(result, math.nan)
+        return _compute(operation, *((other, self) if is_reflected else (self, other)))
 
     return method
 

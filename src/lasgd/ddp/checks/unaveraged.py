@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from lasgd.averaging.optimizer.override import has_torch_step
 from lasgd.ddp.checks.lockstep import Checksums, Collator, Status
 from lasgd.system.devices import HostCopy
 from lasgd.system.torch_distributed import plain_parts
@@ -34,6 +35,9 @@ MIN_ZEROED_SHARE = 0.01
 """Fewer elements of 16 bits may become zero by chance."""
 CORNER = math.isqrt(MAX_ELEMENTS)
 """The rows and the columns of a trained matrix that are sampled."""
+
+USUAL_KEYS = {"lr", "weight_decay", "momentum", "betas"}
+"""The hyperparameters of a class that may also keep state in its groups, as Prodigy does."""
 
 HAS_MASK = "the program keeps some weights at zero, and may change that mask by their gradients"
 
@@ -183,22 +187,29 @@ def _is_scattered(is_zero: np.ndarray) -> bool:
 def sum_hyperparameters(optimizers: Iterable[Optimizer]) -> dict[str, float]:
     """Sums the numbers of all groups by key, except those on a GPU, which would synchronize."""
     totals = defaultdict[str, float](float)
-    for group in (each for optimizer in optimizers for each in optimizer.param_groups):
-        for key, value in group.items():
-            for each in value if type(value) is tuple else [value]:
-                is_scalar = isinstance(each, Tensor) and each.is_cpu and each.numel() == 1
-                if is_scalar or type(each) is int or isinstance(each, float):
-                    totals[key] += float(each)
-    return {key: total for key, total in totals.items() if math.isfinite(total)}
+    for optimizer in optimizers:
+        has_only_hyperparameters = has_torch_step(optimizer)
+        for group in optimizer.param_groups:
+            for key in group if has_only_hyperparameters else group.keys() & USUAL_KEYS:
+                totals[key] += _sum_numbers(group[key])
+    return {key: total for key, total in totals.items() if total and math.isfinite(total)}
+
+
+def _sum_numbers(value: Any) -> float:
+    if type(value) is tuple:
+        return sum(map(_sum_numbers, value))
+    is_scalar = isinstance(value, Tensor) and value.is_cpu and value.numel() == 1
+    return float(value) if is_scalar or isinstance(value, float) else 0.0
 
 
 def find_different_hyperparameter(statuses: Mapping[int, Status]) -> str:
     """Returns a key of the parameter groups whose values differ between the nodes, or ""."""
     first = statuses[0].hyperparameters
     for status in statuses.values():
-        for key, value in status.hyperparameters.items():
+        own = status.hyperparameters
+        for key in sorted(first.keys() | own.keys()):
             # Machines may round a schedule differently.
-            if not math.isclose(value, first.get(key, value), rel_tol=1e-6, abs_tol=1e-15):
+            if not math.isclose(own.get(key, 0), first.get(key, 0), rel_tol=1e-6, abs_tol=1e-15):
                 return key
     return ""
 

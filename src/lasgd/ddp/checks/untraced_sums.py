@@ -20,14 +20,17 @@ from __future__ import annotations
 import math
 import zlib
 from collections import Counter, deque
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
 
+from lasgd.ddp.checks.shard_numbers import own_value
+
 TOLERANCE = 1e-6
 """The relative error of a short sum in float32."""
 RECENT_NUMBERS = 8
+MAX_COUNTS = 2**14
 
 Place = tuple[int, int, int]
 """A call stack, its sums since the latest forward pass, and the number of elements."""
@@ -62,6 +65,8 @@ class UntracedSums:
         self._checksum = 0
         self._sizes: list[int] = []
         self._counts: set[int] = set()
+        self._unused: dict[int, tuple[Any, bool]] = {}  # the marked counts, by id
+        self.lost = deque[float](maxlen=MAX_COUNTS)
         self._numbers = deque[float](maxlen=RECENT_NUMBERS)
         self.has_lost_mark = False
         """Whether a mark was lost since then, and no collective has accounted for that."""
@@ -76,12 +81,22 @@ class UntracedSums:
         self._recent = self._recent.plus(reading)
         self._since_sum = {place: each.plus(reading) for place, each in self._since_sum.items()}
 
-    def add_marked(self, number: float) -> None:
-        """Notes a marked number that the program has computed."""
+    def add_marked(self, number: Any, is_result: bool) -> None:
+        """Notes a marked number that the program has read, or that `is_result` of arithmetic."""
         if isinstance(number, float):
-            self._numbers.append(number)
-        else:
-            self._counts.add(number)
+            self._numbers.append(own_value(number))
+            return
+        self._counts.add(own_value(number))
+        if len(self._unused) < MAX_COUNTS:
+            self._unused[id(number)] = number, is_result
+
+    def add_used(self, number: Any) -> None:
+        """Notes that a number has passed its mark on."""
+        self._unused.pop(id(number), None)
+
+    def add_lost(self, number: float) -> None:
+        """Notes a number that has lost its mark."""
+        self.lost.append(number)
 
     def add_shape(self, elements: int) -> None:
         """Notes the size of a shard whose shape the program has read."""
@@ -92,15 +107,19 @@ class UntracedSums:
         self._calls[stack] += 1
         return stack, self._calls[stack], tensor.numel()
 
-    def select(self, place: Place, tensor: Tensor) -> tuple[bool, list[float]]:
+    def select(
+        self, place: Place, tensor: Tensor, is_constructed: bool = False
+    ) -> tuple[bool, list[float]]:
         """Returns whether a sum must stop, and what to compare with another machine, if anything.
 
         That is the checksum of the readings, followed by the values, with NaN for those that say
-        nothing. It synchronizes a GPU at a place's first sum, and after a reading.
+        nothing. It synchronizes a GPU at a place's first sum, and after a reading. A tensor
+        `is_constructed` if it is known to be made of numbers without a mark.
         """
         readings = self._since_sum.get(place, self._all)
         self._since_sum[place] = Readings()
-        if place in self._cleared and not (readings.number or self._sizes or self.has_lost_mark):
+        counts = self._find_counts(is_constructed)
+        if place in self._cleared and not (readings.number or counts or self.has_lost_mark):
             return False, []
         values = np.array(tensor.detach().flatten().tolist(), dtype=np.float64)
         is_fraction = np.nan_to_num(values) % 1 > 0
@@ -111,13 +130,25 @@ class UntracedSums:
         totals = [each for own in (readings, self._recent) for each in (own.total, own.squares)]
         fractions = values[is_fraction, None]
         is_total = np.isclose(fractions, [*totals, *self._numbers], rtol=TOLERANCE, atol=0).any()
-        # Counts are often equal by chance. A total that has kept its mark explains the readings.
-        size = sum(self._sizes)
-        is_size = len(self._sizes) > 1 and size not in self._counts and size in values
+        is_size = np.isin(values, counts).any()
         suspects = np.where(is_fraction & ~cleared, values, math.nan)
         if not self.has_lost_mark or np.isnan(suspects).all():
             return bool(is_total or is_size), []
         return bool(is_total or is_size), [self._checksum, *suspects]
+
+    def _find_counts(self, is_constructed: bool) -> list[float]:
+        """Returns the totals that the program may have formed without a mark.
+
+        Counts are often equal by chance, so one whose mark has been passed on explains itself.
+        """
+        unused = self._unused.values()
+        counts = [sum(self.lost), *list(self.lost)[-1:]]
+        for terms in self._sizes, [own_value(each) for each, _ in unused]:
+            if len(terms) > 1 and sum(terms) not in self._counts:
+                counts.append(sum(terms))
+        if not is_constructed:  # but by a constructor such as `torch.LongTensor`
+            counts += [own_value(each) for each, is_result in unused if is_result]
+        return [each for each in counts if each]
 
     def judge(self, place: Place, own: list[float], other: list[float] | None) -> bool:
         """Returns whether a sum must stop, given both machines' values of `select`."""

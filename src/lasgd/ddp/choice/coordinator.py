@@ -57,6 +57,10 @@ SETTLED_PASSES = 24
 """A training that has been exact for this many passes says so."""
 COMPARED_PASSES = 64
 """After a return to the safe state, the replicas of a DDP wrapper are compared this often."""
+SUSPECT_PASSES = 8
+"""The same while the program may still hold something that has come to differ."""
+MAX_REPAIRS = 2
+"""One repair may precede the shared learning rates, and a mask may change soon after another."""
 ALIKE_WINDOWS = 16
 """After unlike data, the gradients must look alike for this many windows."""
 END_WAIT_S = 2.0
@@ -70,6 +74,12 @@ UNLIKE_DATA = (
 NO_EVIDENCE = (
     "the ranks have no dense gradient in common, so unlike data could not be detected. If the data "
     "is shuffled across the ranks, set LASGD_DDP=averaging"
+)
+KEEP_DIFFERING = (
+    "the weights of the ranks keep coming to differ, although they have one gradient. While they "
+    "were averaged, the program has derived something from its own gradients or weights, such as a "
+    "mask, which lasgd cannot make equal. Start again with LASGD_DDP=compressed, which gives all "
+    "ranks one model"
 )
 BYPASSED = (
     "training without LASGD, because the optimizer steps without a backward pass through the DDP "
@@ -109,6 +119,8 @@ class Coordinator:
         self._choice = Choice()
         self._reason = ""  # for the safe state, once the program has been found to need it
         self._needs_exact = False
+        self._has_differed = False  # whether something that DDP keeps equal has done so
+        self._repairs = 0  # the latest comparisons in a row that have found different weights
         self._times = Collator[IterationTimes](cluster.leaders)
         self._kind: Kind = "exact"  # of the current iteration
         self.total_passes = 0
@@ -164,6 +176,7 @@ class Coordinator:
             self._is_timer_outdated = True
             self.safe.reset()
             self._reason = self.obstacle = ""
+            self._has_differed = False
         self._optimizers.forget_wrappers()
         reduction.number = next(self._numbers)
         self._wrappers[reduction] = None
@@ -202,6 +215,10 @@ class Coordinator:
             wait_equal_wrappers(drifted, self._optimizers, self.cluster)
             for reduction in drifted:
                 reduction.has_drifted = False
+
+    def end_join(self) -> None:
+        """Lets averaging begin without the delay that the passes within a join have built up."""
+        self._choice.end_pause()
 
     def allow_capture(self) -> None:
         """Makes the run exact. Raises ConfigurationError if it has been averaged already."""
@@ -388,6 +405,7 @@ class Coordinator:
             problem = problem or optimizers.find_skipped(statuses)
             if difference := self.background.follow(statuses):
                 problem = self.obstacle = difference
+                self._has_differed = True
             if problem:
                 self._move(Event.OBSTACLE, problem)
         if not self.background and not reduction.is_joining:
@@ -500,9 +518,10 @@ class Coordinator:
             self._kind = "switch"
             with unfrozen(self._reductions):
                 self._wait_checked(reduction)
+        interval = SUSPECT_PASSES if self._has_differed else COMPARED_PASSES
         if self._passes == SETTLED_PASSES and not self.background:
             self._wait_settled(reduction, never)
-        elif self._choice.fallbacks and self._passes % COMPARED_PASSES == 0 and not self.background:
+        elif self._choice.fallbacks and self._passes % interval == 0 and not self.background:
             self._wait_replicas_compared(reduction)
 
     def _wait_estimated(self, reduction: Reduction, forward_s: float) -> None:
@@ -537,7 +556,11 @@ class Coordinator:
         is_exempt = reduction.grid or reduction.is_joining or reduction.find_need_for_exact()
         is_compared = self.has_equal_replicas and not is_exempt
         own = Samples(reduction.parameters).wait_checksum() if is_compared else 0
-        if len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1:
+        differ = len(set(self.cluster.wait_gathered("the replicas", own, int))) > 1
+        self._repairs = (self._repairs + 1) * differ
+        if self._has_differed and self._repairs > MAX_REPAIRS:
+            self._lockstep.raise_failure(KEEP_DIFFERING)
+        if differ:
             self._say(f"the weights of the ranks differ, so they continue {_EQUALIZED}")
             wait_equal_wrappers(self._reductions, self._optimizers, self.cluster)
 

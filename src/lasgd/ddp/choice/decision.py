@@ -231,6 +231,11 @@ class Choice:
         self._evidence = float(is_waiting)
         self._safe.clear()
 
+    def end_pause(self) -> None:
+        """Lets the program be checked at the next pass, because an obstacle may have gone."""
+        self._pause = 0
+        self._next_pause = 1
+
     def move(self, event: Event) -> None:
         """Changes the state. Raises InternalError if the table does not allow the event."""
         if event not in TRANSITIONS[self.state]:
@@ -239,8 +244,7 @@ class Choice:
         safe_wait_s = fmean(wait_s for _, wait_s in self._safe) if self._safe else self.wait_s
         self.state = TRANSITIONS[self.state][event]
         if event is Event.CHANGE:  # an obstacle may have gone, and steps may take another time
-            self._pause = 0
-            self._next_pause = 1
+            self.end_pause()
             self._safe.clear()
         elif event is Event.FIRST_PASS:
             self._evidence = 0.0

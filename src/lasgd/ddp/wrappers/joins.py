@@ -45,6 +45,7 @@ def _leaving(original: Callable) -> Callable:
         finally:
             for wrapper in _find_wrappers(join):
                 wrapper._reduction.is_joining = False
+                wrapper._reduction.coordinator.end_join()
                 # Each later forward pass would otherwise keep the join's two all-reduces.
                 wrapper._join_config = _JoinConfig.construct_disabled_join_config()
 
