@@ -112,7 +112,6 @@ def sums_of_shards():
     counts[1] += weights[0].numel()
     counts[2:].fill_(weights[0].norm().item() ** 2)
     sums["assigned numbers"] = summed(counts)
-    sums["filled"] = summed(torch.full((2,), weights[0].numel()))
     sums["bytes"] = summed(torch.scalar_tensor(round(weights[0].nbytes / 4, 1)))
     sums["filled shape"] = summed(torch.full(first.shape, fill_value=1.0)[0].clone())
     gathered = [None] * WORLD_SIZE
@@ -212,6 +211,7 @@ def other_collectives_of_shards():
         "len": lambda: dist.all_reduce(torch.tensor(sum(len(each) for each in all_locals))),
         "mean by len": lambda: dist.all_reduce(local.sum() / len(local)),
         "LongTensor": lambda: dist.all_reduce(torch.LongTensor([sum(counts())])),
+        "full": lambda: dist.all_reduce(torch.full((1,), sum(counts()))),
         "statistics": lambda: dist.all_reduce(torch.tensor(2 * statistics.mean(sums()))),
         "pickled float": lambda: dist.all_gather_object([None] * WORLD_SIZE, [float(local.norm())]),  # noqa: TID251
         "loss": lambda: dist.all_reduce(loss.detach(), group=own_mesh.get_group()),

@@ -47,7 +47,7 @@ MEMORY = {"data_ptr", "untyped_storage", "storage", "__dlpack__"}
 """Other libraries read a tensor through these, as safetensors does."""
 SIZES = {"numel", "nelement", "nbytes", "shape", "size", "__len__"}
 IN_PLACE = {"__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ipow__"}
-ARITHMETIC = re.compile("[ri]?(add|sub|mul|div|truediv|pow)|fill|setitem|(new_)?full(_like)?")
+ARITHMETIC = re.compile("[ri]?(add|sub|mul|div|truediv|pow)|fill|setitem|new_full|full_like")
 """These take the value of a marked number. Others, such as `view`, take it as a size."""
 SAVED_MARK = "lasgd_plain_value"
 

@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 from torch.utils._device import _device_constructors
 from torch.utils._pytree import tree_leaves, tree_map
-from torch.utils.weak import WeakIdKeyDictionary
 from wrapt import register_post_import_hook
 
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, mark, unmarked
@@ -21,9 +20,6 @@ from lasgd.ddp.checks.shard_numbers import Number, has_number, own_value, plain_
 from lasgd.ddp.interception.attributes import replace
 
 CONSTRUCTORS = ("tensor", "as_tensor", "asarray", "scalar_tensor")
-
-constructed = WeakIdKeyDictionary()
-"""The small tensors that those have made of numbers without a mark, while marked ones existed."""
 
 
 @functools.cache
@@ -59,7 +55,7 @@ def _constructing(original: Callable) -> Callable:
         if result.numel() > MAX_STATISTIC_ELEMENTS:
             return result
         if not has_number((args, kwargs)):
-            constructed[result] = True
+            Number.observer.add_constructed(tree_leaves(args))
             return result
         args, kwargs = tree_map(plain_number, (args, kwargs))
         if not result.is_floating_point() and any(map(_is_nan, tree_leaves(args))):

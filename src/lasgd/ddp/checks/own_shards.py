@@ -27,7 +27,7 @@ from lasgd.averaging.compression.codecs import tile_size
 from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.lockstep import ranks_of
 from lasgd.ddp.checks.marks import MAX_STATISTIC_ELEMENTS, Marked
-from lasgd.ddp.checks.number_hooks import constructed, follow_numbers
+from lasgd.ddp.checks.number_hooks import follow_numbers
 from lasgd.ddp.checks.shard_numbers import Number, mark_number, plain_number
 from lasgd.ddp.checks.untraced_sums import UntracedSums
 from lasgd.ddp.interception import program_calls
@@ -175,6 +175,10 @@ class OwnShards:
         else:
             self._untraced.add_lost(number)
 
+    def add_constructed(self, leaves: Sequence[Any]) -> None:
+        """Notes the arguments of a new tensor, of which none has a mark."""
+        self._untraced.add_constructed(each for each in leaves if type(each) in (int, float))
+
     def is_lost(self, number: float) -> bool:
         """Returns whether a number is equal to a count that has lost its mark."""
         return number in self._untraced.lost
@@ -302,16 +306,14 @@ class OwnShards:
         version = None if tensor.is_inference() else tensor._version
         is_result = version is not None and self._summed.get(tensor) == version
         self._summed[tensor] = version
-        is_constructed = tensor in constructed
         if isinstance(tensor, Marked) and tensor.plain_value is not None:
             marks.follow_writes(tensor)
             values = marks.unmarked(tensor).detach()
             tensor = values.where(values == tensor.plain_value, 0)  # its elements without a mark
-            is_constructed = True
         if is_result or not _may_hold_numbers(tensor):
             return
         place = self._untraced.find_place(hash_stack(), tensor)
-        must_stop, own = self._untraced.select(place, tensor, is_constructed)
+        must_stop, own = self._untraced.select(place, tensor)
         if must_stop:
             self._refuse(UNTRACED_SUM)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Protocol
 
 from torch.utils._pytree import tree_leaves
@@ -28,6 +28,9 @@ class Observer(Protocol):
 
     def add_lost(self, number: float) -> None:
         """Notes that a number has lost its mark."""
+
+    def add_constructed(self, leaves: Sequence[Any]) -> None:
+        """Notes the arguments of a new tensor, of which none has a mark."""
 
     def is_lost(self, number: float) -> bool:
         """Returns whether a number is equal to one that has lost its mark."""

@@ -20,6 +20,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections import Counter, deque
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -66,6 +67,7 @@ class UntracedSums:
         self._sizes: list[int] = []
         self._counts: set[int] = set()
         self._unused: dict[int, tuple[Any, bool]] = {}  # the marked counts, by id
+        self._constructed: set[float] = set()
         self.lost = deque[float](maxlen=MAX_COUNTS)
         self._numbers = deque[float](maxlen=RECENT_NUMBERS)
         self.has_lost_mark = False
@@ -98,6 +100,11 @@ class UntracedSums:
         """Notes a number that has lost its mark."""
         self.lost.append(number)
 
+    def add_constructed(self, numbers: Iterable[float]) -> None:
+        """Notes numbers without a mark of which the program has made a tensor."""
+        if len(self._constructed) < MAX_COUNTS:
+            self._constructed.update(numbers)
+
     def add_shape(self, elements: int) -> None:
         """Notes the size of a shard whose shape the program has read."""
         self._sizes.append(elements)
@@ -107,18 +114,15 @@ class UntracedSums:
         self._calls[stack] += 1
         return stack, self._calls[stack], tensor.numel()
 
-    def select(
-        self, place: Place, tensor: Tensor, is_constructed: bool = False
-    ) -> tuple[bool, list[float]]:
+    def select(self, place: Place, tensor: Tensor) -> tuple[bool, list[float]]:
         """Returns whether a sum must stop, and what to compare with another machine, if anything.
 
         That is the checksum of the readings, followed by the values, with NaN for those that say
-        nothing. It synchronizes a GPU at a place's first sum, and after a reading. A tensor
-        `is_constructed` if it is known to be made of numbers without a mark.
+        nothing. It synchronizes a GPU at a place's first sum, and after a reading.
         """
         readings = self._since_sum.get(place, self._all)
         self._since_sum[place] = Readings()
-        counts = self._find_counts(is_constructed)
+        counts = self._find_counts()
         if place in self._cleared and not (readings.number or counts or self.has_lost_mark):
             return False, []
         values = np.array(tensor.detach().flatten().tolist(), dtype=np.float64)
@@ -136,7 +140,7 @@ class UntracedSums:
             return bool(is_total or is_size), []
         return bool(is_total or is_size), [self._checksum, *suspects]
 
-    def _find_counts(self, is_constructed: bool) -> list[float]:
+    def _find_counts(self) -> list[float]:
         """Returns the totals that the program may have formed without a mark.
 
         Counts are often equal by chance, so one whose mark has been passed on explains itself.
@@ -146,8 +150,8 @@ class UntracedSums:
         for terms in self._sizes, [own_value(each) for each, _ in unused]:
             if len(terms) > 1 and sum(terms) not in self._counts:
                 counts.append(sum(terms))
-        if not is_constructed:  # but by a constructor such as `torch.LongTensor`
-            counts += [own_value(each) for each, is_result in unused if is_result]
+        # A constructor such as `torch.LongTensor` may have taken one of these unnoticed.
+        counts += {own_value(each) for each, is_result in unused if is_result} - self._constructed
         return [each for each in counts if each]
 
     def judge(self, place: Place, own: list[float], other: list[float] | None) -> bool:
