@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from census import blocks as census_blocks
-from ddp import compression
+from ddp import safe_state
 from shared import (
     cost_blocks,
     ddp_blocks,
@@ -56,8 +56,8 @@ BLOCKS = {
     "census_hosts": census_blocks.hosts,
     "census_tasks": census_blocks.tasks,
     "collectives": speed_blocks.collectives,
-    "compressed_hooks": compression.hooks_table,
-    "compressed_speed": compression.speed_table,
+    "compressed_hooks": safe_state.hooks_table,
+    "compressed_speed": safe_state.speed_table,
     "copies": cost_blocks.copies,
     "cycle_cost": cost_blocks.cycle_cost,
     "ddp_launcher": ddp_blocks.launcher,

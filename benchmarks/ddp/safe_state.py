@@ -1,6 +1,6 @@
 """Times compressed gradients on real hosts with shaped links. It needs root and an idle machine.
 
-    python benchmarks/ddp/compression.py --data cifar10 --cache images
+    python benchmarks/ddp/safe_state.py --data cifar10 --cache images
 
     speed   programs/own_optimizer.py at D = 10, against the plain program on an unlimited link.
             Its steps are padded, and lasgd makes its own choice
@@ -32,7 +32,7 @@ from shared.markdown import table
 from shared.reporting import Bar, Result, make_parser, read_results, run_card
 from shared.stored_runs import Runs, StoredRuns, add_options
 
-NAME = "ddp_compression"
+NAME = "ddp_safe_state"
 DELAY = 10
 MAX_SLOWDOWN = 1.6
 UNTIMED_STEPS = 5
