@@ -213,8 +213,9 @@ def test_the_lead_shrinks_after_the_latency_has_fallen():
     assert find_leads(lambda index: 1.5 * (index < 100), 2000)[-1] == 0
 
 
-def test_waiting_for_a_slower_node_is_no_reason_to_lead():
+@pytest.mark.parametrize(("take_turns", "expected"), [(False, 0), (True, 1)])
+def test_a_slower_node_gives_no_lead_and_nodes_that_are_late_in_turn_one_pass(take_turns, expected):
     lead = Lead()
     for index in range(100):
-        lead.add_pass([2.0, 0.0][:: 1 - 2 * (index % 2)])
-    assert lead.passes == 0
+        lead.add_pass([0.0, 2.0] if take_turns and index % 2 else [2.0, 0.0])
+    assert lead.passes == expected

@@ -19,25 +19,28 @@ RETRY_WINDOWS = 64
 
 
 class Lead:
-    """Begins without a lead, and lengthens it while even the slowest node waits for statuses."""
+    """Begins without a lead, and lengthens it while every node waits for statuses."""
 
     def __init__(self) -> None:
         self.passes = 0
-        self._ratios: list[float] = []
+        self._ratios: list[list[float]] = []  # by pass and node
         self._windows = 0  # since the latest change
 
     def add_pass(self, wait_ratios: Iterable[float]) -> None:
         """Adds each node's `Status.wait_ratio`."""
-        self._ratios.append(min(wait_ratios))
+        self._ratios.append(list(wait_ratios))
         if len(self._ratios) < WINDOW_PASSES + self.passes:
             return
         # The first ones may have been measured with the previous lead.
-        ratio = statistics.median(self._ratios[-WINDOW_PASSES:])
+        window = self._ratios[-WINDOW_PASSES:]
+        ratio = statistics.median(map(min, window))
+        # Any latency takes a lead of one to hide. Without it, nodes that are late in turn wait too.
+        all_wait = min(map(statistics.fmean, zip(*window, strict=True))) > MIN_SHARE / 2
         self._ratios.clear()
         self._windows += 1
-        if ratio > MIN_SHARE / 2:
+        if ratio > MIN_SHARE / 2 or (all_wait and not self.passes):
             # With a lead of k, the latency is that of k + 1 waits and k passes.
-            missing = math.ceil(ratio * (self.passes + 1))
+            missing = max(1, math.ceil(ratio * (self.passes + 1)))
             self.passes = min(MAX_LEAD, self.passes + missing)
             self._windows = 0
         elif self._windows == RETRY_WINDOWS:
