@@ -111,6 +111,11 @@ def test_a_mask_that_grows_by_the_gradient_is_the_same_on_all_ranks(run):
     assert result["compressed"] > 60
 
 
+@pytest.mark.parametrize("machines", [pytest.param(ONE_EACH, marks=smoke), TWO_EACH], ids=str)
+def test_a_mask_that_a_module_holds_is_made_equal(run, machines):
+    assert common(run("masks_its_forward_pass", machines))["compressed"] > 10
+
+
 def test_masks_that_differ_before_they_can_be_noticed_stop_the_run_with_the_remedy(run):
     for rank in run("prunes_once_by_its_gradient"):
         assert rank.code == 1 and "Start again with LASGD_DDP=compressed" in rank.output

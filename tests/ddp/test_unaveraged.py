@@ -22,9 +22,12 @@ class Machine:
         self.weight = torch.randn(200, 100, generator=generator)
         self.optimizer = torch.optim.AdamW([self.weight], torch.tensor(0.01))
         self.group = self.optimizer.param_groups[0]
+        self.masks = []
         prepare(self)
         buffers = [Watched("buffers", lambda: self.buffer)]
-        self.state = UnaveragedState([self.frozen], buffers, [self.weight], [0, 1])
+        self.state = UnaveragedState(
+            [self.frozen], lambda: self.masks, buffers, [self.weight], [0, 1]
+        )
 
     def status(self):
         numbers = sum_hyperparameters([self.optimizer])
@@ -53,6 +56,7 @@ CHANGES = {
     "'betas'": lambda machine: machine.group.update(betas=(0.8, 0.999)),
     "frozen weights": lambda machine: machine.frozen[7].add_(1),
     "buffers": lambda machine: setattr(machine, "buffer", torch.ones(4)),
+    "the modules hold": lambda machine: machine.masks.append(machine.weight > 0),
     "masks": lambda machine: machine.weight[:9].mul_(-0.0),
 }
 

@@ -150,6 +150,22 @@ def prunes_once_by_its_gradient():
     return summary(program.train(60, lambda: weight.data.mul_(mask)))
 
 
+class Masked(nn.Linear):
+    mask = 1
+
+    def forward(self, x):
+        return nn.functional.linear(x, self.weight * self.mask, self.bias)
+
+
+def masks_its_forward_pass():
+    module = mlp()
+    layer = module[2] = Masked(96, 96)
+    program = Program(module).train(20)
+    importance = (layer.weight.detach() * layer.weight.grad).abs()
+    layer.mask = importance > importance.median()
+    return {"loss": program.train(30).evaluate(), "mask": fingerprint([layer.mask]), **counts()}
+
+
 def evaluates_in_a_fork():
     program = Program().train(40)
     context = multiprocessing.get_context("fork")

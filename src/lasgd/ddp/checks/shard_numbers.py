@@ -6,7 +6,6 @@ value in the plain program, which arithmetic passes on, and so does a tensor tha
 
 from __future__ import annotations
 
-import functools
 import math
 import operator
 from collections.abc import Callable, Sequence
@@ -67,7 +66,7 @@ class Number:
         return _compute(abs, self)
 
     def __round__(self, digits: int | None = None) -> Any:
-        return _compute(functools.partial(round, ndigits=digits), self)
+        return _compute(lambda number: round(number, digits), self)
 
 
 class _Int(Number, int):

@@ -4,8 +4,8 @@ That is the hyperparameters, the frozen weights, the buffers, and the zeros that
 trained weights. We cannot know what a program derives from its weights or its gradients. But if
 any of these comes to differ, it has relied on one model or one gradient.
 
-A mask is an object of the program, which nothing makes equal again once it has grown by a local
-gradient. So a mask that scatters zeros over a matrix ends the averaging before it can differ.
+Nothing makes a mask outside of the model equal again once it has grown by a local gradient. So one
+that scatters zeros over a matrix ends the averaging before it can differ.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ CORNER = math.isqrt(MAX_ELEMENTS)
 USUAL_KEYS = {"lr", "weight_decay", "momentum", "betas"}
 """The hyperparameters of a class that may also keep state in its groups, as Prodigy does."""
 
+MASKS = "masks, which the modules hold,"
 HAS_MASK = "the program keeps some weights at zero, and may change that mask by their gradients"
 
 
@@ -89,17 +90,18 @@ class UnaveragedState:
     def __init__(
         self,
         frozen: Sequence[Tensor],
+        find_masks: Callable[[], Iterable[Tensor]],
         buffers: Sequence[Watched],
         trained: Sequence[Tensor],
         leaders: Sequence[int],
     ):
         """All nodes must pass corresponding tensors, in the same order."""
         self._frozen = frozen
-        self._buffers = buffers
+        self._buffers = [Watched(MASKS, lambda: _read_zeros(find_masks())), *buffers]
         largest = sorted(trained, key=lambda each: -each.numel())
         self._trained = largest[:MAX_TRAINED]
         self._descriptions = ["frozen weights"] * len(frozen)
-        self._descriptions += [each.description for each in buffers]
+        self._descriptions += [each.description for each in self._buffers]
         self._descriptions += ["masks, which set weights to zero,"] * len(self._trained)
         self._passes = 0
         self._samples = deque([self._sample()])
@@ -107,7 +109,9 @@ class UnaveragedState:
         self._were_nonzero: dict[int, np.ndarray] = {}
         self._collator = Collator[Checksums](leaders)
         self._has_mask = False
-        self._own_weights: set[int] | None = None  # the frozen ones that have differed all along
+        self.have_masks_differed = False
+        """Whether the masks that the modules hold have come to differ."""
+        self._own_weights: set[int] | None = None  # the frozen ones or masks that always differed
 
     @property
     def shared_frozen(self) -> list[Tensor]:
@@ -164,8 +168,10 @@ class UnaveragedState:
         for own, *others in self._collator.add({k: v.checksums for k, v in statuses.items()}):
             different.update(index for other in others for index, _ in set(own) ^ set(other))
             if self._own_weights is None:
-                self._own_weights = {index for index in different if index < len(self._frozen)}
-        for index in sorted(different.difference(self._own_weights or ())):
+                self._own_weights = {index for index in different if index <= len(self._frozen)}
+        different.difference_update(self._own_weights or ())
+        self.have_masks_differed = len(self._frozen) in different
+        for index in sorted(different):
             if 0 <= index < len(self._descriptions):
                 return self._descriptions[index]
         return ""
@@ -173,6 +179,12 @@ class UnaveragedState:
 
 def _corner(weight: Tensor) -> Tensor:
     return weight.detach()[:CORNER].flatten(1)[:, :CORNER] if weight.dim() > 1 else weight
+
+
+def _read_zeros(masks: Iterable[Tensor]) -> Tensor:
+    """Returns where the corners of the `masks` are zero."""
+    zeros = [_corner(mask).flatten() == 0 for mask in masks]
+    return torch.cat([each.to(zeros[0].device) for each in zeros]) if zeros else torch.empty(0)
 
 
 def _is_scattered(is_zero: np.ndarray) -> bool:

@@ -96,7 +96,11 @@ class BackgroundAveraging:
 
         self._reductions = reductions
         self._unaveraged = UnaveragedState(
-            frozen, _find_buffers(reductions), self.averaged, cluster.leaders
+            frozen,
+            lambda: [mask for each in reductions for mask in each.find_masks().values()],
+            _find_buffers(reductions),
+            self.averaged,
+            cluster.leaders,
         )
         self.lead = Lead()
 
@@ -133,6 +137,7 @@ class BackgroundAveraging:
             shared = set(self._unaveraged.shared_frozen)
             for one in self._reductions:
                 one.drifted_frozen = [each for each in one.find_frozen() if each in shared]
+                one.has_drifted_masks = self._unaveraged.have_masks_differed
         return problem
 
     def _say_first_line(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from typing import Any
+from zlib import crc32
 
 import torch
 import torch.distributed as dist
@@ -39,6 +40,11 @@ def wait_equal_wrappers(
             cluster.wait_broadcast(
                 frozen, "frozen weights", reduction.grid and reduction.grid.ranks
             )
+        if reduction.has_drifted_masks:
+            reduction.has_drifted_masks = False
+            masks = reduction.find_masks().items()
+            labeled = {f"{crc32(name.encode()):x} {mask.nbytes}": mask for name, mask in masks}
+            cluster.wait_broadcast(_wait_common(cluster, "the masks", labeled), "the masks")
         current = watch.find_current(reduction.parameters)
         for optimizer in _wait_common(cluster, "the optimizers", current):
             wait_first_state(optimizer, cluster, reduction.grid)

@@ -63,6 +63,7 @@ class Reduction:
         """Whether the program is within a `join` for uneven inputs."""
         self.drifted_frozen: list[Tensor] = []
         """The frozen weights that must be made equal along with the trained ones."""
+        self.has_drifted_masks = False
         self._handles: list[RemovableHandle] = []
 
     def find_need_for_exact(self) -> str:
@@ -80,6 +81,10 @@ class Reduction:
         self.expects_pass = False
         self.coordinator.wait_pass(self, self.coordinator.timer)
         self.is_compressed = bool(self.coordinator.safe.codec) and not self.find_need_for_exact()
+
+    def find_masks(self) -> dict[str, Tensor]:
+        """Returns the other tensors that a module keeps in the shape of one of its matrices."""
+        return {}
 
     def find_frozen(self) -> list[Tensor]:
         """Returns the weights beside `parameters` that the plain program keeps equal."""

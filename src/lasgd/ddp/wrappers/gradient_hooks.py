@@ -41,6 +41,7 @@ class DdpReduction(Reduction):
         if self.shares_buffers is None:  # the attribute had another name before PyTorch 2.13
             self.shares_buffers = wrapper.broadcast_buffers
         self._frozen = [each for each in wrapper._module_parameters if not each.requires_grad]
+        self._layers = _find_layers(self.module)
         self.wrapper = weakref.proxy(wrapper)
         self._world = wrapper.process_group
         self._group = self._world  # the process group of the current pass
@@ -83,6 +84,15 @@ class DdpReduction(Reduction):
     def find_frozen(self) -> list[Tensor]:
         """Returns the parameters that were frozen when DDP broadcast them."""
         return self._frozen
+
+    def find_masks(self) -> dict[str, Tensor]:
+        """Returns such attributes and buffers, which the program may add at any time."""
+        masks = {}
+        for prefix, module, shapes in self._layers:
+            for key, value in (vars(module) | module._buffers).items():
+                if type(value) is Tensor and value.shape in shapes and not value.requires_grad:
+                    masks[f"{prefix}.{key}"] = value
+        return {name: each for name, each in masks.items() if each.layout is torch.strided}
 
     def find_buffers(self) -> dict[str, tuple[nn.Module, str]]:
         """Returns the buffers that DDP broadcasts, except those that must fit a rank's weights."""
@@ -236,3 +246,12 @@ class DdpReduction(Reduction):
             with self.coordinator.timer.waiting():
                 dist.all_reduce(zero_or_nan, group=self._world)
             bucket.buffer().mul_(1 + zero_or_nan)
+
+
+def _find_layers(model: nn.Module) -> list[tuple[str, nn.Module, set[torch.Size]]]:
+    """Returns the modules that have matrices of their own, each with its name and their shapes."""
+    layers = []
+    for name, module in model.named_modules():
+        if shapes := {each.shape for each in module.parameters(recurse=False) if each.dim() > 1}:
+            layers.append((name, module, shapes))
+    return layers
