@@ -37,10 +37,6 @@ VARIANTS = {
         [Case("gan_rmsprop", 2), Case("gan_adam", 2)],
         {"lasgd.averaging.optimizer.objectives.ObjectiveMonitor.record_step": lambda *_: None},
     ),
-    "little momentum: always unchanged": Variant(
-        [Case(task, 8) for task in ("lstm_clipped", "autoencoder", "clicks", "regression")],
-        {"lasgd.averaging.optimizer.objectives.ObjectiveMonitor.doubt": "it may be a game"},
-    ),
     "slow momentum: 0.5": Variant([Case("muon", 2)], {RULE + "MAX_SLOW_MOMENTUM": 0.5}),
     "slow momentum: the user's": Variant([Case("gpt_lion", 8)], {RULE + "MAX_SLOW_MOMENTUM": 1}),
     "longer steps: none": Variant([_EXPERTS, Case("ratings", 8)], {RULE + "NOISE_EXPONENT": 0}),
