@@ -9,9 +9,9 @@ from torch import Tensor
 from lasgd.averaging.compression.stochastic import CODECS, StochasticCodec, bits_per_element
 from lasgd.ddp.checks.lockstep import Lockstep
 from lasgd.ddp.choice.bits import BitsChoice, read_bits
+from lasgd.ddp.choice.gradient_exchange import GradientExchange
 from lasgd.ddp.choice.reduction import Reduction
 from lasgd.ddp.ranks.cluster import Cluster
-from lasgd.ddp.ranks.gradient_exchange import GradientExchange
 
 
 class SafeState:
