@@ -137,10 +137,11 @@ class UnaveragedState:
         return Samples([*self._frozen, *buffers, *map(_corner, self._trained)])
 
     def _checksum(self, index: int, sample: np.ndarray) -> int:
-        if index < len(self._frozen) + len(self._buffers):
+        trained_index = index - len(self._frozen) - len(self._buffers)
+        if trained_index < 0:
             return zlib.crc32(sample.tobytes())
-        is_zero = ~(sample[:, :-1].any(1) | (sample[:, -1] & 127 > 0))  # of either sign
-        shape = _corner(self._trained[index - len(self._descriptions)]).shape
+        is_zero = _find_zeros(sample)
+        shape = _corner(self._trained[trained_index]).shape
         # At first, a matrix may be the identity.
         if self._previous and len(shape) == 2 and shape.numel() == len(sample):
             self._has_mask |= _is_scattered(is_zero.reshape(shape))
@@ -179,6 +180,13 @@ class UnaveragedState:
 
 def _corner(weight: Tensor) -> Tensor:
     return weight.detach()[:CORNER].flatten(1)[:, :CORNER] if weight.dim() > 1 else weight
+
+
+def _find_zeros(sample: np.ndarray) -> np.ndarray:
+    """Returns which floats are zero, given their bytes as (elements, bytes per element)."""
+    # A mask leaves -0.0 of a negative weight, so the sign, which tops the last byte, is ignored.
+    last_byte = sample[:, -1] & 127
+    return ~sample[:, :-1].any(1) & (last_byte == 0)
 
 
 def _read_zeros(masks: Iterable[Tensor]) -> Tensor:

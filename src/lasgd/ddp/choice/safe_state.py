@@ -54,7 +54,8 @@ class SafeState:
         """
         if self.codec:
             return False
-        self.choice.bits = self._chosen_bits or (max if self._cluster.is_fast else min)(CODECS)
+        default_bits = max(CODECS) if self._cluster.is_fast else min(CODECS)
+        self.choice.bits = self._chosen_bits or default_bits
         return True
 
     def choose(self, wait_s: float, is_waiting: bool, needs_exact: bool) -> bool:
