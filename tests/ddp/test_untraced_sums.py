@@ -1,5 +1,7 @@
 """A sum of unmarked values is judged by what two machines have read from their shards."""
 
+import random
+
 import pytest
 import torch
 
@@ -88,3 +90,28 @@ def test_an_earlier_reading_does_not_stop_a_loss_or_a_learning_rate():
     machines = Machines()
     machines.iterate(UNEQUAL)
     assert not machines.iterate(NOTHING, SAME, LOSSES)
+
+
+@pytest.mark.parametrize("unit", [1, 1 / 64], ids=["counts", "fractions"])
+def test_a_value_that_has_differed_from_the_readings_is_not_stopped_by_a_coincidence(unit):
+    choices = random.Random(0)
+    pairs = [(1, 2)] + [(choices.randint(1, 5), choices.randint(1, 5)) for _ in range(200)]
+    machine = UntracedSums()
+    for read, summed in pairs:
+        machine.begin_forward()
+        machine.add_reading(read * unit, 0.0, difference=0)
+        machine.add_lost(read)
+        tensor = torch.tensor([summed * unit])
+        assert machine.select(machine.find_place(0, tensor), tensor) == (False, [])
+    assert sum(read == summed for read, summed in pairs) > 20
+
+
+def test_a_count_that_has_been_zero_so_far_is_stopped_once_it_equals_a_reading():
+    machine = UntracedSums()
+    verdicts = []
+    for overflows in (0, 0, 3):
+        machine.begin_forward()
+        machine.add_lost(overflows)
+        tensor = torch.tensor([overflows, 48])
+        verdicts.append(machine.select(machine.find_place(0, tensor), tensor)[0])
+    assert verdicts == [False, False, True]

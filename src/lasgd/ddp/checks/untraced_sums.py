@@ -12,7 +12,7 @@ pass, each fraction that the program sums is compared with another machine's:
 
 A line that has once summed a fraction from elsewhere is not asked again. Compiled functions such as
 `math.fsum` drop a mark unnoticed, so a value that equals a total of readings is a reason to stop as
-well. No value is ever changed here. This module has no I/O.
+well, unless it has ever differed from them. No value is changed here. This module has no I/O.
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ class UntracedSums:
         self._all = Readings()
         self._since_sum: dict[Place, Readings] = {}  # a program may accumulate what it reads
         self._cleared: dict[Place, np.ndarray] = {}  # a flag for each element
+        self._unrelated: dict[tuple[Place, str], np.ndarray] = {}  # for fractions and for counts
         self._calls = Counter[int]()  # by call stack, since the latest forward pass
         self.begin_forward()
 
@@ -132,13 +133,24 @@ class UntracedSums:
             cleared |= is_fraction
 
         totals = [each for own in (readings, self._recent) for each in (own.total, own.squares)]
-        fractions = values[is_fraction, None]
-        is_total = np.isclose(fractions, [*totals, *self._numbers], rtol=TOLERANCE, atol=0).any()
-        is_size = np.isin(values, counts).any()
+        is_close = np.isclose(values[:, None], [*totals, *self._numbers], rtol=TOLERANCE, atol=0)
+        is_total = self._has_always_matched((place, "fraction"), is_fraction, is_close.any(1))
+        is_size = self._has_always_matched((place, "count"), values != 0, np.isin(values, counts))
         suspects = np.where(is_fraction & ~cleared, values, math.nan)
         if not self.has_lost_mark or np.isnan(suspects).all():
-            return bool(is_total or is_size), []
-        return bool(is_total or is_size), [self._checksum, *suspects]
+            return is_total or is_size, []
+        return is_total or is_size, [self._checksum, *suspects]
+
+    def _has_always_matched(
+        self, key: tuple[Place, str], is_candidate: np.ndarray, is_match: np.ndarray
+    ) -> bool:
+        """Returns whether an element has been equal to a total in each of its sums so far.
+
+        One that comes from the shards always is. Any other will be by chance, in a long run.
+        """
+        unrelated = self._unrelated.setdefault(key, np.zeros_like(is_match))
+        unrelated |= is_candidate & ~is_match
+        return bool((is_candidate & ~unrelated).any())
 
     def _find_counts(self) -> list[float]:
         """Returns the totals that the program may have formed without a mark.
