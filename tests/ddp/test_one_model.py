@@ -97,6 +97,23 @@ def test_sharded_gradients_are_the_rounded_mean_whenever_they_are_used(run, mach
     assert_rounded(own["gradients"], plain["gradients"], roundings=2)
 
 
+@needs_deepspeed
+@pytest.mark.parametrize(
+    ("machines", "mode"),
+    [(TWO_EACH, "compressed"), (ONE_EACH, "compressed"), (ONE_EACH, "exact")],
+    ids=str,
+)
+def test_zero_shows_one_gradient_and_compresses_it_in_the_backward_pass(run, machines, mode):
+    plain = run("zero_gradients", machines, None)[0].result
+    ranks = [rank.result for rank in run("zero_gradients", machines, LASGD_DDP=mode)]
+    for name, own in ranks[0].items():
+        assert all(rank[name]["gradients"] == own["gradients"] for rank in ranks), name
+        assert_rounded(own["gradients"], plain[name]["gradients"], roundings=2)
+        in_backward, later = own["sent"]
+        if mode == "compressed" and name != "2 2":
+            assert in_backward > 10 * later, name
+
+
 @pytest.mark.parametrize("machines", [pytest.param(ONE_EACH, marks=smoke), TWO_EACH], ids=str)
 def test_merging_and_unmerging_an_adapter_leaves_the_frozen_weights_as_they_were(run, machines):
     ranks = run("merges_its_adapter", machines, LASGD_DDP="averaging")

@@ -4,6 +4,7 @@ They use the data and the link of ddp_programs.py, and the wrappers of pause_pro
 """
 
 import contextlib
+import itertools
 import multiprocessing
 import os
 import random
@@ -21,7 +22,7 @@ from ddp_programs import RANK, Training, batch, mlp
 from lasgd.ddp.checks import lockstep
 from lasgd.ddp.choice.lead import Lead
 from pause_programs import Program, fingerprint
-from sharded_programs import loss_of, shard
+from sharded_programs import import_deepspeed, loss_of, shard, zero_config, zero_engine
 
 
 def counts():
@@ -99,6 +100,33 @@ def sharded_gradients():
         for name, each in model.named_parameters()
     }
     return {"gradients": {name: each.flatten().tolist() for name, each in gradients.items()}}
+
+
+def zero_gradients():
+    """Returns the gradients of the third step, and the bytes that each of its parts has sent."""
+    deepspeed = import_deepspeed()
+    results = {}
+    for stage, micro_batches in (1, 1), (2, 1), (2, 2), (3, 1), (3, 2):
+        config = zero_config(stage, {"gradient_accumulation_steps": micro_batches})
+        config["zero_optimization"]["reduce_bucket_size"] = 3000
+        config["optimizer"] = {"type": "SGD", "params": {"lr": 0.0}}
+        engine = zero_engine(config | {"zero_allow_untested_optimizer": True})
+        for _ in range(3 * micro_batches):
+            sent = [sent_bytes()]
+            engine.backward(loss_of(engine))
+            sent.append(sent_bytes())
+            if engine.is_gradient_accumulation_boundary():
+                whole = map(deepspeed.utils.safe_get_full_grad, engine.parameters())
+                gradients = dict(enumerate(each.flatten().tolist() for each in whole))
+            engine.step()
+        sent.append(sent_bytes())
+        parts = [later - earlier for earlier, later in itertools.pairwise(sent)]
+        results[f"{stage} {micro_batches}"] = {"gradients": gradients, "sent": parts}
+    return results
+
+
+def sent_bytes():
+    return lasgd.stats().get("lasgd/sent_bytes", 0)
 
 
 # What comes to differ

@@ -69,6 +69,8 @@ class Grid:
         dist.all_reduce(torch.zeros(1, device=device), group=self.column)
         self.has_distributed = False
         """Whether the program has distributed a tensor over the row since the latest pass."""
+        self.before_gradient_read: list[weakref.WeakMethod] = []
+        """What must run before the program reads a whole gradient of ZeRO."""
         self.check = ShardCheck(cluster, columns)
         self.own_shards: OwnShards | None = None
         """It exists if the shards are not those of the plain program."""

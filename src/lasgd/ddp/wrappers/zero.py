@@ -8,10 +8,9 @@ from __future__ import annotations
 import argparse
 import functools
 import inspect
-import math
 import re
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,12 +24,12 @@ from lasgd.averaging.update_rule.families import find_family
 from lasgd.ddp.checks import marks
 from lasgd.ddp.checks.own_shards import OwnShards
 from lasgd.ddp.checks.private_shards import MarkingAttribute
-from lasgd.ddp.choice.equalizing import wait_mean
 from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.pauses import looks
 from lasgd.ddp.wrappers import zero_checkpoints, zero_writes
 from lasgd.ddp.wrappers.modes import report_unchanged
 from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
+from lasgd.ddp.wrappers.zero_gradients import ZeroGradients, averaging_first
 from lasgd.errors import ConfigurationError
 from lasgd.system.user_input import read_variable
 
@@ -45,7 +44,13 @@ ENGINE_NAMES = (
     "save_zero_checkpoint",
     "save_non_zero_checkpoint",
 )
-OPTIMIZER_NAMES = ("step", "has_overflow", "averaged_gradients", "_global_grad_norm")
+OPTIMIZER_NAMES = (
+    "step",
+    "has_overflow",
+    "averaged_gradients",
+    "independent_gradient_partition_epilogue",
+    "_global_grad_norm",
+)
 
 UNSUPPORTED = {
     "tensor_parallel.autotp_size": (0, 1),
@@ -79,6 +84,7 @@ def install(deepspeed: Any) -> None:
     init = deepspeed.zero.Init
     replace(init, "__init__", lambda own: _with_arguments(deepspeed, own, _construct_init))
     replace(deepspeed.utils, "safe_get_full_fp32_param", looks.reading)
+    replace(deepspeed.utils, "safe_get_full_grad", averaging_first)
     zero_writes.install(deepspeed)
 
 
@@ -336,11 +342,11 @@ class _ZeroHooks:
     def __init__(self, engine: Any, grid: Grid):
         self._zero = zero = engine.optimizer
         self._grid = grid
-        self._is_offloaded = engine.zero_cpu_offload()
         # The class has the name of the program's optimizer, for the messages.
         kind: Any = type(type(zero.optimizer).__name__, (_PartitionOptimizer,), {})
         self._view = kind(zero)
         self._reduction = _ZeroReduction(grid, engine, self._view.aliases)
+        self._gradients = ZeroGradients(engine, self._reduction, lambda: _read_partitions(zero))
         grid.check.add(self)
         trained = [each for each in engine.module.parameters() if each.requires_grad]
         self._reduction.compare_gradients({each: each for each in trained})
@@ -379,39 +385,14 @@ class _ZeroHooks:
         reduction.wait_equalized()
         if not reduction.is_averaged:
             with reduction.coordinator.timer.waiting():
-                self._wait_mean_gradients()
-        ratio = reduction.coordinator.read_norm_ratio(0, self._read_gradients())
+                self._gradients.wait_mean()
+        self._gradients.release()
+        ratio = reduction.coordinator.read_norm_ratio(0, self._gradients.read())
         earlier_norm = self._zero._global_grad_norm
         self._view.step()
         # The program gets this norm, which a step that has overflowed does not renew.
         if ratio != 1 and self._zero._global_grad_norm is not earlier_norm:
             self._zero._global_grad_norm = ratio * self._zero._global_grad_norm
-
-    def _read_gradients(self) -> Iterator[Tensor]:
-        """Yields the gradients of this rank's partitions, which ZeRO has not yet clipped."""
-        if self._is_offloaded:
-            # ZeRO is copying them to the host.
-            torch.get_device_module(self._grid.device).synchronize()
-            yield from (each.grad for group in _read_partitions(self._zero) for each in group)
-            return
-        for group in self._zero.averaged_gradients.values():
-            yield from group or ()
-
-    def _wait_mean_gradients(self) -> None:
-        zero = self._zero
-        gradients = list(self._read_gradients())
-        if self._reduction.is_compressed:
-            self._reduction.submit(gradients)
-            self._reduction.coordinator.safe.wait()
-        else:
-            wait_mean(gradients, self._grid, keeps_dtype=True)
-        if not self._is_offloaded:
-            return
-        # ZeRO has already taken a norm for each parameter, and uses the sum of their squares.
-        norms = zero.norm_for_param_grads.values()
-        total = torch.nn.utils.get_total_norm(gradients).item()
-        for norm in norms:
-            norm.fill_(total / math.sqrt(len(norms)))
 
     def _has_overflow(self, original: Callable, *args: Any, **kwargs: Any) -> bool:
         """Makes all machines skip a step and lower their loss scale if one has overflowed."""
