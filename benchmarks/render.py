@@ -28,6 +28,18 @@ DOCS = FOLDER.parent / "docs"
 PAGES = (FOLDER.parent / "README.md", FOLDER / "README.md", *sorted(DOCS.rglob("*.md")))
 _BLOCK = re.compile(r"(<!-- begin: (\w+) -->\n).*?(<!-- end: \2 -->)", re.DOTALL)
 
+EARLIER_RULE = {
+    *("09312d33b4d0", "0cbef8bfa44e", "216f8dcc5e22", "2d0786c7fdce", "3371bc4c05e4"),
+    *("413fbf9557e8", "471c2fcb8261", "5beea9d38f95", "6275bf7fbd42", "744887bc6371"),
+    *("928d5806bef3", "99cded451add", "9d09c3faba28", "a22b228976e2", "abac348b2448"),
+    *("ae3d15f9b1bf", "be787c64765a", "cff9769cba30", "d8524943157f", "f35d6efc441c"),
+}
+"""The commits of stored results at which the update rule was not yet today's."""
+RULE_CHANGE = (
+    "At a commit with an asterisk, the outer momentum did not yet fall with the learning rate. A "
+    "loss or an accuracy from such a commit may differ from today's."
+)
+
 
 def _describe_machine(card: Mapping[str, object]) -> str:
     torch = f"PyTorch {card['torch']}" if card["torch"] else "no PyTorch"
@@ -43,8 +55,10 @@ def run_cards(results: Mapping[str, Result]) -> str:
     for name, result in results.items():
         command = result["card"]["command"].removeprefix("python benchmarks/").replace("|", "\\|")
         link = f"[{name}](results/{name}.json)"
-        rows.append([link, f"`{command}`", ", ".join(commits(result))])
-    return paragraph(f"All were measured on {', or on '.join(machines)}.") + "\n" + table(rows)
+        marked = [each + "\\*" * (each in EARLIER_RULE) for each in commits(result)]
+        rows.append([link, f"`{command}`", ", ".join(marked)])
+    text = f"All were measured on {', or on '.join(machines)}. {RULE_CHANGE}"
+    return paragraph(text) + "\n" + table(rows)
 
 
 BLOCKS = {
@@ -81,6 +95,7 @@ BLOCKS = {
     "sharded_cost": cost_blocks.sharded_cost,
     "sharded_resumed": ddp_blocks.sharded_resumed,
     "sharded_trl": ddp_blocks.sharded_trl,
+    "replaced_names": rule_blocks.replaced_names,
     "resizing": spot_blocks.resizing,
     "spot": spot_blocks.spot,
     "update_rule": rule_blocks.update_rule,

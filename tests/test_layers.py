@@ -89,15 +89,48 @@ def test_the_recipe_trains_through_the_public_api_alone():
             assert not re.search(r"averaging\.(runtime|_)", path.read_text(encoding="utf-8")), name
 
 
+SHARED_CLASSES = {
+    "averaging.interface.status": "RankCounters",
+    "averaging.agreement.run_state": "RunState",
+    "averaging.averager": "Averager",
+    "averaging.model.replica": "Replica",
+    "averaging.model.fragment_store": "FragmentStore",
+    "averaging.model.fragment_state": "FragmentState",
+    "averaging.model.external_writes": "ExternalWrites",
+    "averaging.model.recovery": "Recovery",
+}
+"""The classes whose objects both the training thread and the communicator use."""
+
+
+def assigned_attributes(node: ast.AST) -> list[ast.Attribute]:
+    attributes = (each for each in ast.walk(node) if isinstance(each, ast.Attribute))
+    return [each for each in attributes if isinstance(each.ctx, ast.Store)]
+
+
+@functools.cache
+def fields_of(module: str, name: str | None = None) -> set[str]:
+    """Returns the attributes of one class of a module, or of all its classes."""
+    nodes = ast.walk(ast.parse(MODULES[module].read_text(encoding="utf-8")))
+    fields = set()
+    for node in nodes:
+        if isinstance(node, ast.ClassDef) and name in (None, node.name):
+            fields |= {each.target.id for each in node.body if isinstance(each, ast.AnnAssign)}
+            own = (each for each in assigned_attributes(node) if ast.unparse(each.value) == "self")
+            fields |= {each.attr for each in own}
+    return fields
+
+
 def test_the_state_that_threads_share_is_changed_only_through_its_methods():
-    assignment = re.compile(
-        r"(counters|replica|run_state|store|entry|averager|runtime)(\.\w+)+ [-+|&]?= "
-    )
-    assert [
-        name
+    """It goes by the name of the attribute, so the name of the variable does not matter."""
+    fields = set().union(*(fields_of(*each) for each in SHARED_CLASSES.items()))
+    found = [
+        f"{name}: {ast.unparse(each)}"
         for name, path in MODULES.items()
-        if assignment.search(path.read_text(encoding="utf-8"))
-    ] == []
+        if re.match(r"averaging|ddp|algorithms|elastic(?!.lighthouse)", name)
+        for each in assigned_attributes(ast.parse(path.read_text(encoding="utf-8")))
+        if each.attr in fields and each.attr not in fields_of(name)
+    ]
+    assert found == []
 
 
 def test_no_two_modules_need_each_other():

@@ -14,10 +14,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from lasgd.averaging.model.write_detector import WriteDetector
 from lasgd.averaging.tensors.flat_layout import FlatLayout
-from lasgd.ddp.checks.lockstep import CallLog
-from lasgd.ddp.checks.norms import NormRatios, SkipWatch
 from lasgd.ddp.checks.shard_copies import ShardCheck
+from lasgd.ddp.checks.skipped_steps import SkipWatch
+from lasgd.ddp.clipping.norm_ratios import NormRatios
 from lasgd.ddp.interception import program_calls
+from lasgd.ddp.ranks.call_log import CallLog
+from lasgd.system.threads import TrainingThread
 from shared.reporting import Bar, Report, make_parser, result_path, run_card
 
 NAME = "check_cost"
@@ -56,7 +58,7 @@ def measure_checks(model: nn.Module, steps: int) -> dict[str, float]:
         "writes": lambda: (detector.check(), detector.accept()),
         "norms": lambda: (norms.read(1, gradients), norms.pop()),
         "skips": lambda: (skips.add_pass(True), skips.add_step(True)),
-        "shards": lambda: shards and check.wait_different(is_exact=True),
+        "shards": lambda: shards and check.wait_different(is_one_model=True),
     }
     return {name: time_step(step, steps) for name, step in checks.items()}
 
@@ -66,7 +68,7 @@ def measure_calls(steps: int) -> float:
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     values = torch.zeros(1)
     plain_s = time_step(lambda: dist.all_reduce(values), steps)
-    program_calls.add_handler(CallLog([0]).add_call)
+    program_calls.CollectiveHooks().handlers.append(CallLog([0], TrainingThread()).add_call)
     dist.all_reduce(values)  # which imports the compiler, as a program's optimizer does
     observed_s = time_step(lambda: dist.all_reduce(values), steps)
     dist.destroy_process_group()

@@ -1,4 +1,4 @@
-"""The tables of the documentation that are computed from the update rule itself."""
+"""The tables of the documentation that are computed from the source itself."""
 
 from collections import defaultdict
 from collections.abc import Mapping
@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from lasgd.averaging.optimizer.override import describe_update
 from lasgd.averaging.update_rule.families import CLASSES, FAMILIES
 from lasgd.averaging.update_rule.hyperparameters import Conditions
+from lasgd.system import replacements
 from shared.markdown import table
 from shared.reporting import Result
 
@@ -47,4 +48,17 @@ def families(_: Mapping[str, Result]) -> str:
             by_package[package].append(f"`{kind}`")
         lists = [f"{package}: {', '.join(kinds)}" for package, kinds in by_package.items()]
         rows.append([f"`{family.name}`", "; ".join(lists)])
+    return table(rows)
+
+
+def replaced_names(_: Mapping[str, Result]) -> str:
+    """Tabulates what lasgd replaces in other libraries."""
+    rows = [["when", "names", "why"]]
+    for declared in vars(replacements).values():
+        if isinstance(declared, replacements.Replacement):
+            owners = [
+                f"{owner}: {', '.join(f'`{name}`' for name in names)}"
+                for owner, names in declared.names.items()
+            ]
+            rows.append([declared.when, "; ".join(owners), declared.reason])
     return table(rows)

@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from lasgd.ddp.checks.lockstep import MAX_LEAD, IterationTimes
 from lasgd.ddp.choice import bits
 from lasgd.ddp.choice.bits import BitsChoice
-from lasgd.ddp.choice.decision import TRANSITIONS, TRIAL_ITERATIONS, Choice, Event, State
+from lasgd.ddp.choice.decision import TRANSITIONS, TRIAL_ITERATIONS, Choice, Event, Phase
 from lasgd.ddp.choice.lead import Lead
+from lasgd.ddp.ranks.reports import MAX_LEAD, IterationTimes
 from lasgd.errors import ConfigurationError, InternalError
 
 COST_S = 0.002
@@ -36,7 +36,7 @@ def find_switches(
         choice.add_iteration(times, COST_S)
         if event := choice.next_event(is_forced=False):
             choice.move(event)
-        if choice.state is State.CHECKING:
+        if choice.phase is Phase.CHECKING:
             choice.move(Event.SUITABLE)
         if choice.is_averaging != was_averaging:
             switches.append(index)
@@ -107,15 +107,15 @@ def test_the_first_all_reduce_is_skipped_only_if_it_is_long_and_cannot_be_hidden
 
 
 def test_every_state_can_lead_to_averaging_and_an_illegal_event_changes_nothing():
-    for start in State:
+    for start in Phase:
         reached = {start}
-        for _ in State:
+        for _ in Phase:
             reached |= {target for state in reached for target in TRANSITIONS[state].values()}
-        assert reached == set(State)
+        assert reached == set(Phase)
     choice = Choice()
-    with pytest.raises(InternalError, match="faster in the state safe"):
+    with pytest.raises(InternalError, match="faster in the phase safe"):
         choice.move(Event.FASTER)
-    assert choice.state is State.SAFE
+    assert choice.phase is Phase.SAFE
 
 
 @pytest.mark.parametrize(

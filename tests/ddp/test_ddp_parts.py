@@ -15,19 +15,20 @@ from torch.utils.checkpoint import checkpoint
 
 import lasgd
 from lasgd.averaging.model.recovery import PersistenceTest
-from lasgd.ddp.checks.lockstep import IterationTimes, Overheads, Resumed, Status, find_disagreement
 from lasgd.ddp.checks.unlike_data import GradientComparison
-from lasgd.ddp.choice.coordinator import Coordinator
-from lasgd.ddp.choice.decision import IterationTimer
-from lasgd.ddp.choice.equalizing import wait_mean
+from lasgd.ddp.choice.decision import Choice
+from lasgd.ddp.choice.iteration_timer import IterationTimer
+from lasgd.ddp.choice.safe_state import SafeChoice
 from lasgd.ddp.interception import program_calls
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import AllReduceCost
 from lasgd.ddp.ranks.link_share import LinkShare
+from lasgd.ddp.ranks.reports import IterationTimes, Overheads, Resumed, Status, find_disagreement
 from lasgd.ddp.reporting.monitor import Monitor
+from lasgd.ddp.states.equalizing import wait_mean
+from lasgd.ddp.training.timing import Timing
 from lasgd.ddp.wrappers import modes
-
-EXACT = SimpleNamespace(wire_bits=0.0, bytes_sent=0)
+from lasgd.ddp.wrappers.this_process import PROCESS
 
 
 def test_a_missing_process_group_is_explained():
@@ -37,14 +38,14 @@ def test_a_missing_process_group_is_explained():
 
 @pytest.mark.parametrize(("measured", "expected"), [(1e5, 1e6), (1e7, 1e7)])
 def test_a_link_that_has_proved_faster_never_counts_as_slower(measured, expected):
-    coordinator = mock.Mock()
-    coordinator.cluster.cost = AllReduceCost(0.0, 1e6)
-    coordinator._choice.wait_s = coordinator.monitor.totals.step_s = 1.0
-    reduction = mock.Mock(gradient_bytes=10**6)
-    reduction.handshake.wait_cost.return_value = AllReduceCost(0.0, measured)
-    Coordinator._wait_link_measured(coordinator, reduction)
-    assert coordinator.cluster.cost.bytes_per_s == expected
-    assert coordinator._choice.wait_s == pytest.approx(1e6 / expected)
+    run, choice = mock.Mock(), Choice()
+    run.cluster = SimpleNamespace(cost=AllReduceCost(0.0, 1e6), leaders=[0, 1])
+    choice.wait_s = run.monitor.totals.step_s = 1.0
+    model = mock.Mock(gradient_bytes=10**6)
+    model.handshake.wait_cost.return_value = AllReduceCost(0.0, measured)
+    Timing(run, choice, SafeChoice()).wait_link_measured(model)
+    assert run.cluster.cost.bytes_per_s == expected
+    assert choice.wait_s == pytest.approx(1e6 / expected)
 
 
 def test_a_misspelled_mode_is_refused(monkeypatch):
@@ -111,11 +112,12 @@ def test_a_blocking_collective_of_the_program_is_timed_until_it_is_complete(monk
         call.timing = timer.spending("collectives_s")
 
     monkeypatch.setattr("lasgd.system.devices.time.perf_counter", lambda: now_s)
-    monkeypatch.setattr(program_calls, "_handlers", [time_call])
     timer = IterationTimer(torch.device("cpu"))
     for is_async in (False, True):
         options = SimpleNamespace(asyncOp=is_async)
-        program_calls._run(None, "barrier", lambda _: SimpleNamespace(wait=wait), options)
+        program_calls._run(
+            [time_call], None, "barrier", lambda _: SimpleNamespace(wait=wait), options
+        )
     with timer.waiting():
         pass
     assert timer.end_iteration("averaged")[0].overheads == Overheads(collectives_s=3.0)
@@ -137,7 +139,7 @@ def test_a_blocking_collective_of_the_program_is_timed_until_it_is_complete(monk
     ],
 )
 def test_the_time_is_divided_by_its_causes_and_a_large_one_gets_its_remedy(nodes, shares, remedy):
-    monitor = Monitor([[0], [4]], is_speaker=False, safe=EXACT)
+    monitor = Monitor([[0], [4]], is_speaker=False)
     monitor.add_times([IterationTimes(9.0, 8.0, "exact")] * 2)
     monitor.add_times(
         [IterationTimes(1.0, wait_s, "averaged", Overheads(*rest)) for wait_s, *rest in nodes]
@@ -191,7 +193,7 @@ def test_the_rounds_have_the_whole_link_during_a_pause_and_their_share_afterward
 def test_a_line_is_printed_every_five_minutes(monkeypatch, capsys):
     now_s = 1.0
     monkeypatch.setattr("lasgd.ddp.reporting.monitor.time.perf_counter", lambda: now_s)
-    monitor = Monitor([[0], [1]], is_speaker=True, safe=EXACT)
+    monitor = Monitor([[0], [1]], is_speaker=True)
     monitor.start_clock()
     for _ in range(350):
         now_s += 2.0
@@ -201,7 +203,7 @@ def test_a_line_is_printed_every_five_minutes(monkeypatch, capsys):
 
 
 def describe_run(computed_s: np.ndarray) -> str:
-    monitor = Monitor([[rank] for rank in range(computed_s.shape[1])], is_speaker=False, safe=EXACT)
+    monitor = Monitor([[rank] for rank in range(computed_s.shape[1])], is_speaker=False)
     for row in computed_s:
         monitor.add_times([IterationTimes(row.max(), row.max() - own, "exact") for own in row])
     return monitor.describe_run()
@@ -336,7 +338,7 @@ def test_keep_backend_is_named_only_if_lasgds_backend_is_the_limit(relay, is_cpu
 
 
 def test_the_first_step_of_an_fsdp1_program_says_once_why_nothing_is_averaged(monkeypatch, capsys):
-    monkeypatch.setattr(modes, "_is_explained", False)
+    monkeypatch.setattr(PROCESS, "is_explained", False)
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True, raising=False)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 2, raising=False)
     weights = torch.zeros(1)

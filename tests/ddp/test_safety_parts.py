@@ -10,21 +10,16 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from lasgd.ddp.checks import marks, number_hooks
-from lasgd.ddp.checks.lockstep import Position, Status, find_conflict, has_overtaken
-from lasgd.ddp.checks.norms import FIRST_PAUSE_STEPS, NormRatios, SkipWatch
-from lasgd.ddp.checks.shard_numbers import Number, mark_number
-from lasgd.ddp.choice import equalizing
-from lasgd.ddp.interception.attributes import replace
+from lasgd.ddp.checks.skipped_steps import FIRST_PAUSE_STEPS, SkipWatch
+from lasgd.ddp.clipping.norm_ratios import NormRatios
+from lasgd.ddp.marking import marks, number_hooks
+from lasgd.ddp.marking.shard_numbers import Number, mark_number
+from lasgd.ddp.ranks.call_log import Position, find_conflict, has_overtaken
 from lasgd.ddp.ranks.handshake import MAX_PROBE_BYTES, Handshake
+from lasgd.ddp.ranks.reports import Status
+from lasgd.ddp.states import equalizing
 from lasgd.ddp.wrappers import modes, zero
-
-
-def test_a_missing_attribute_of_another_library_is_not_created():
-    library = SimpleNamespace(present=1)
-    assert replace(library, "present", lambda own: own + 1)
-    assert not replace(library, "renamed", lambda own: own)
-    assert vars(library) == {"present": 2}
+from lasgd.ddp.wrappers.this_process import PROCESS
 
 
 @pytest.mark.parametrize("text", ["Exact", " EXACT", "exact\r"])
@@ -35,7 +30,7 @@ def test_a_mode_is_read_as_people_type_it(monkeypatch, text):
 
 @pytest.mark.parametrize("version", ["0.15.4", "0.21.0+abc", "1.0", "unknown"])
 def test_an_untested_deepspeed_runs_unchanged_and_says_so(monkeypatch, capsys, version):
-    monkeypatch.setattr(modes, "_is_explained", False)
+    monkeypatch.setattr(PROCESS, "is_explained", False)
     deepspeed = SimpleNamespace(__version__=version, initialize=lambda **options: options)
     zero.install(deepspeed)
     assert deepspeed.initialize(model=1) == {"model": 1}

@@ -3,8 +3,6 @@
 import pytest
 import torch
 
-from lasgd.ddp.checks.lockstep import Status
-from lasgd.ddp.checks.optimizers import SharedRates
 from lasgd.ddp.checks.unaveraged import (
     HAS_MASK,
     INTERVAL_PASSES,
@@ -12,6 +10,8 @@ from lasgd.ddp.checks.unaveraged import (
     Watched,
     sum_hyperparameters,
 )
+from lasgd.ddp.program.shared_rates import SharedRates
+from lasgd.ddp.ranks.reports import Status
 
 
 class Machine:

@@ -5,7 +5,7 @@ import random
 import pytest
 import torch
 
-from lasgd.ddp.checks.untraced_sums import UntracedSums
+from lasgd.ddp.marking.untraced_sums import UntracedSums
 
 NOTHING = None, None
 EQUAL = 0.25, 0.25
@@ -29,7 +29,7 @@ class Machines:
         for values in sums:
             tensors = list(map(torch.tensor, values))
             first, second = self.both
-            (place,) = {machine.find_place(0, tensors[0]) for machine in self.both}
+            (place,) = {machine.find_site(0, tensors[0]) for machine in self.both}
             must_stop, sent = first.select(place, tensors[0])
             other_must_stop, received = second.select(place, tensors[1])
             verdicts += [must_stop, other_must_stop]
@@ -102,7 +102,7 @@ def test_a_value_that_has_differed_from_the_readings_is_not_stopped_by_a_coincid
         machine.add_reading(read * unit, 0.0, difference=0)
         machine.add_lost(read)
         tensor = torch.tensor([summed * unit])
-        assert machine.select(machine.find_place(0, tensor), tensor) == (False, [])
+        assert machine.select(machine.find_site(0, tensor), tensor) == (False, [])
     assert sum(read == summed for read, summed in pairs) > 20
 
 
@@ -113,5 +113,5 @@ def test_a_count_that_has_been_zero_so_far_is_stopped_once_it_equals_a_reading()
         machine.begin_forward()
         machine.add_lost(overflows)
         tensor = torch.tensor([overflows, 48])
-        verdicts.append(machine.select(machine.find_place(0, tensor), tensor)[0])
+        verdicts.append(machine.select(machine.find_site(0, tensor), tensor)[0])
     assert verdicts == [False, False, True]

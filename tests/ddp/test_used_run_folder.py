@@ -2,7 +2,6 @@
 
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -13,8 +12,6 @@ from lasgd.records.folder.run_info import read_lines, read_run
 
 STORED = Path(__file__).parents[1] / "records" / "folder" / "stored" / "1-late"
 
-EXACT = SimpleNamespace(wire_bits=0.0, bytes_sent=0)
-
 
 @pytest.fixture(autouse=True)
 def no_trackers(monkeypatch):
@@ -23,7 +20,7 @@ def no_trackers(monkeypatch):
 
 def start(folder: Path | str, model: str) -> tuple[DdpRecorder, list[str]]:
     """Returns a started recorder, and the list that gets its messages."""
-    monitor = Monitor([[0], [1]], is_speaker=True, safe=EXACT)
+    monitor = Monitor([[0], [1]], is_speaker=True)
     return DdpRecorder(str(folder), monitor, model, 2), monitor.notes
 
 

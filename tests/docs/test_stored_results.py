@@ -1,8 +1,7 @@
 """Tests that the stored results are current, and that the documentation shows them."""
 
-import ast
 import functools
-import re
+import json
 
 import pytest
 
@@ -12,38 +11,34 @@ from shared.drawing import IMAGES, data_fingerprint
 from shared.reporting import FOLDER, commits, git, read_results
 
 RESULTS = read_results()
-SOURCE = FOLDER.parent / "src" / "lasgd"
-UPDATE_RULE = re.compile(r".*/(update_rule/\w+|lasgd|codec\w*|controller|fragment_state)\.py")
-"""The modules that decide what is learned: the rule, the algorithm, and their arithmetic."""
 
 
-def code_of(source):
-    """Returns the syntax trees of a module's statements, without what cannot change a number."""
+FINGERPRINTS = "tests/same_results.json"
+"""test_nothing_computed_changes.py holds the whole algorithm to these, with SGD."""
+RULE_BLOCK = "<!-- begin: update_rule -->"
+"""The table that is generated from the rule, for each family of optimizers."""
 
-    class Stripper(ast.NodeTransformer):
-        def visit(self, node):
-            is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
-            if is_docstring or isinstance(node, ast.Import | ast.ImportFrom):
-                return None
-            if isinstance(node, ast.arg):
-                node.annotation = None
-            return self.generic_visit(node)
 
-    return {ast.dump(each) for each in Stripper().visit(ast.parse(source)).body}
+def find_changes(earlier, current):
+    return [name for name, value in earlier.items() if current.get(name) != value]
+
+
+def read_behavior(fingerprints, page):
+    """Returns what a tree computes, by name. Unlike its code, that survives any restructuring."""
+    runs = {name: each["model"] for name, each in json.loads(fingerprints).items()}
+    rows = page.partition(RULE_BLOCK)[2].partition("<!-- end")[0].strip().splitlines()
+    assert runs and rows
+    return runs | dict.fromkeys(rows, "a row of the rule's table")
 
 
 @functools.cache
 def changes_of_the_rule_since(commit):
-    """Returns the modules of the update rule at `commit` whose code is no longer all there."""
-    current = set()
-    for path in (SOURCE / "averaging").rglob("*.py"):
-        current |= code_of(path.read_text(encoding="utf-8"))
-    files = git("ls-tree", "-r", "--name-only", "--full-tree", commit, "src/lasgd").split()
-    # The table of the codecs only finds their classes.
-    rule = [name for name in files if UPDATE_RULE.fullmatch(name)]
-    rule = [name for name in rule if not name.endswith("collectives/codecs.py")]
-    assert rule
-    return [name for name in rule if not code_of(git("show", f"{commit}:{name}")) <= current]
+    """Returns the runs and the rows of the rule's table that are no longer as at `commit`."""
+    earlier_page = git("grep", "-l", "--full-name", RULE_BLOCK, commit, "--", ":/docs")
+    earlier = read_behavior(git("show", f"{commit}:{FINGERPRINTS}"), git("show", earlier_page))
+    pages = "".join(path.read_text(encoding="utf-8") for path in render.PAGES)
+    current = read_behavior((FOLDER.parent / FINGERPRINTS).read_text(encoding="utf-8"), pages)
+    return find_changes(earlier, current)
 
 
 @functools.cache
@@ -54,10 +49,14 @@ def has_history():
     return int(git("rev-list", "--count", "HEAD", "--", "results") or 0) > 1
 
 
-def test_only_a_change_of_code_counts_as_a_change_of_the_rule():
-    code = code_of("DRIFT = 0.5")
-    assert code_of('import math\nDRIFT = 0.5  # a comment\n"""A docstring."""') == code
-    assert code_of("DRIFT = 0.25") != code
+def test_another_fingerprint_or_rule_counts_as_a_change_and_a_further_run_does_not():
+    def behavior(factor, **runs):
+        fingerprints = json.dumps({name: {"model": each} for name, each in runs.items()})
+        return read_behavior(fingerprints, f"{RULE_BLOCK}\n| lr x {factor} |\n<!-- end")
+
+    earlier = behavior(0.5, lasgd="a")
+    assert find_changes(earlier, behavior(0.5, lasgd="a", further="b")) == []
+    assert find_changes(earlier, behavior(0.25, lasgd="b")) == ["lasgd", "| lr x 0.5 |"]
 
 
 @pytest.mark.parametrize("name", RESULTS)
@@ -67,12 +66,17 @@ def test_a_stored_result_comes_from_a_tree_without_changes(name):
 
 
 @pytest.mark.parametrize("name", RESULTS)
-def test_a_stored_result_has_the_current_update_rule(name):
+def test_a_stored_result_has_the_current_update_rule_or_is_marked(name):
     if not has_history():
         pytest.skip("needs a clone with the whole history")
     for commit in commits(RESULTS[name]):
-        remedy = f"delete {name}.json, and measure it again or remove its tables"
-        assert changes_of_the_rule_since(commit) == [], f"changed since {commit}: {remedy}"
+        changes = changes_of_the_rule_since(commit)
+        remedy = f"measure {name}.json again, or remove its tables, or add it to EARLIER_RULE"
+        assert bool(changes) == (commit in render.EARLIER_RULE), f"{commit}: {changes}: {remedy}"
+
+
+def test_only_commits_of_stored_results_are_marked():
+    assert {each for result in RESULTS.values() for each in commits(result)} >= render.EARLIER_RULE
 
 
 def figure_data(name):

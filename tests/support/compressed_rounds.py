@@ -8,6 +8,7 @@ from torch import Tensor
 from lasgd.averaging.compression.codecs import Codec, find_codec
 from lasgd.averaging.compression.compressed_all_reduce import CompressedAllReduce
 from lasgd.averaging.interface.requests import AllReduceInput
+from lasgd.averaging.model.outer_optimizer import sparse_gains
 
 
 def codec_named(name: str) -> Codec:
@@ -56,7 +57,15 @@ class Ranks:
         values = models * has_weight
         rounds = []
         for each, row, weight in zip(self.all_reduces, values, weights, strict=True):
-            sent = AllReduceInput(row, weight, begin, momenta=momenta, scales=scales, decay=decay)
+            sent = AllReduceInput(
+                row,
+                weight,
+                begin,
+                momenta=momenta,
+                gains=sparse_gains(momenta),
+                scales=scales,
+                decay=decay,
+            )
             rounds.append(each.encode(self.codec, sent, owners))
         blocks = rounds[0].blocks
         self.rows = [each.rows(blocks) for each in rounds]

@@ -27,12 +27,14 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
 
 import lasgd
-from lasgd.ddp.checks import lockstep
-from lasgd.ddp.checks.lockstep import IterationTimes
-from lasgd.ddp.choice.decision import IterationTimer
+from lasgd.ddp.choice.iteration_timer import IterationTimer
+from lasgd.ddp.ranks import lockstep
 from lasgd.ddp.ranks.handshake import AllReduceCost, Handshake
+from lasgd.ddp.ranks.reports import IterationTimes
 from lasgd.ddp.wrappers.data_parallel import TorchDDP
+from lasgd.ddp.wrappers.this_process import PROCESS
 from lasgd.network.rendezvous.broadcast import digest
+from observed_steps import observe_steps
 
 RANK = int(os.environ["RANK"])
 STEP_S = float(os.environ.get("STEP_S", 0.01))
@@ -267,7 +269,7 @@ def own_learning_rate():
     training = Training()
     group = training.optimizer.param_groups[0]
     rates = []
-    training.optimizer.register_step_pre_hook(lambda *_: rates.append(group["lr"]))
+    observe_steps(training.optimizer, lambda: rates.append(group["lr"]))
     result = training.run(lambda step: (RANK, step) == (1, 30) and group.update(lr=0.001))
     training.schedule = torch.optim.lr_scheduler.ConstantLR(training.optimizer, 1.0)
     group["lr"] = 0.5
@@ -415,7 +417,7 @@ def frozen_base():
     module = mlp(width=2000)
     module[:-1].requires_grad_(False)
     Training(module, steps=12).run()
-    return {"bytes": coordinator().cluster._group.bytes_sent}
+    return {"bytes": coordinator().run.cluster._group.bytes_sent}
 
 
 def deleted():
@@ -753,7 +755,7 @@ def exits():
 
 
 def coordinator():
-    return next(iter(sys.modules["lasgd.ddp.wrappers.registration"]._coordinators.values()))
+    return next(iter(PROCESS.coordinators.values()))
 
 
 def link_cost():
@@ -761,7 +763,7 @@ def link_cost():
 
 
 def end_simulated_iteration(timer, kind, end_iteration=IterationTimer.end_iteration):
-    used = [each for each in coordinator()._reductions if each.first_forward_s is not None]
+    used = coordinator().run.models.in_use
     sizes = [each.gradient_bytes for each in used]
     wait_s = link_cost().duration_s(sum(sizes))
     simulated = {

@@ -91,7 +91,7 @@ class Training:
 
     @property
     def context(self) -> Any:
-        return current_coordinator().background.averager
+        return current_coordinator().step.switch.averaged.averager
 
     def step(self, count: int = 1, pause_s: float = 0.005) -> None:
         for _ in range(count):
@@ -118,7 +118,7 @@ class Training:
     def step_for_rounds(self, rounds: int, pause_s: float = 0.005) -> None:
         """Takes the same steps on all ranks, until each leader has had that many more rounds."""
         end = self.rounds + rounds * self.context.is_member
-        cluster = current_coordinator().cluster
+        cluster = current_coordinator().run.cluster
         while any(cluster.wait_gathered("rounds", self.rounds < end, bool)):
             self.step(5, pause_s)
 
@@ -189,7 +189,9 @@ def shares_memory(width: int, bytes_per_parameter: float, used_share: float) -> 
     # The optimizer's temporary memory would hide that of the rounds, so it pauses now.
     memory.usage.reset_peak()
     end = training.rounds + 8
-    while any(current_coordinator().cluster.wait_gathered("rounds", training.rounds < end, bool)):
+    while any(
+        current_coordinator().run.cluster.wait_gathered("rounds", training.rounds < end, bool)
+    ):
         time.sleep(0.05)
     own_bytes = [ballast.nbytes, 20 * parameters]  # weights, gradients, buckets and two moments
     return training.result(
@@ -215,7 +217,7 @@ def runs_out(allocations: int, dtype: str = "float32") -> dict:
     training = Training(dtype=dtype)
     training.step(3)
     training.count_rounds(records_means=True)
-    cluster = current_coordinator().cluster
+    cluster = current_coordinator().run.cluster
     while not any(cluster.wait_gathered("memory", allocations < 0, bool)):
         training.step(5)
     training.step_for_rounds(12)
@@ -313,7 +315,7 @@ def sharded(library: str, steps: int = 20) -> dict:
         if step == steps - 5:
             costs = simulated_device.costs_by_line.copy()
             if lasgd.stats():
-                current_coordinator().wait_exact_for_good("the test says so")
+                current_coordinator().step.switch.wait_exact_for_good("the test says so")
         losses.append((model(batch) - batch).square().mean())
         backward_and_step(losses[-1])
         time.sleep(0.005)

@@ -19,8 +19,8 @@ from torch.nn.parallel import DistributedDataParallel
 import ddp_programs
 import lasgd
 from ddp_programs import RANK, Training, batch, mlp
-from lasgd.ddp.checks import lockstep
 from lasgd.ddp.choice.lead import Lead
+from lasgd.ddp.ranks import lockstep
 from pause_programs import Program, fingerprint
 from sharded_programs import import_deepspeed, loss_of, shard, zero_config, zero_engine
 

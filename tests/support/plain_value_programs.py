@@ -35,7 +35,7 @@ from torch.utils._pytree import tree_map_only
 import ddp_programs
 import lasgd
 from ddp_programs import RANK, Training, mlp
-from lasgd.ddp.checks import lockstep
+from lasgd.ddp.ranks import lockstep
 from lasgd.network.rendezvous.broadcast import digest
 from sharded_programs import (
     adamw,
@@ -500,7 +500,7 @@ def rolls_back_to_own_replica():
     def after_step(step):
         if step == 20:
             saved.update({name: each.detach().clone() for name, each in weights.items()})
-            ddp_programs.coordinator()._optimizers._skips = SimpleNamespace(
+            ddp_programs.coordinator().run.optimizers._skips = SimpleNamespace(
                 problem="planted", add_pass=id, add_step=id, add_backward=id
             )
         if step == 80:

@@ -43,11 +43,11 @@ def decode_inexactly(original: Callable) -> Callable:
 
 
 def disturb_the_mean(original: Callable) -> Callable:
-    def add_momentum(latest, *arguments) -> None:
+    def store(latest, *arguments) -> None:
         original(latest, *arguments)
         latest.values[0] += 1e-3
 
-    return add_momentum
+    return store
 
 
 def keep_own_weights(original: Callable) -> Callable:
@@ -109,18 +109,18 @@ DEFECTS = {
         r"FAILED on rank 1 \(order of the streams\): the correction of a round has not reached",
     ),
     "unequal means": Defect(
-        "lasgd.averaging.update_rule.latest_mean.LatestMean.add_momentum",
+        "lasgd.averaging.update_rule.latest_mean.LatestMean.store",
         disturb_the_mean,
         r"FAILED on rank 1 \(equal means in fp32 rounds\): the mean of round \d+ differs",
     ),
     "pauses that belong to autograd's thread": Defect(
-        "lasgd.ddp.pauses.pausing.Looks",
+        "lasgd.ddp.pauses.pausing.ModelReads",
         lambda original: lambda models, pauser, _: original(models, pauser, CreatingThread()),
         r"FAILED on ranks 0, 1 \(equal means in fp32 rounds\): the ranks have different models",
         needs_device=True,
     ),
     "an overflow that is not shared": Defect(
-        "lasgd.ddp.wrappers.gradient_hooks.DdpReduction._wait_overflow_shared",
+        "lasgd.ddp.wrappers.gradient_hooks.DdpModel._wait_overflow_shared",
         ignore_overflow,
         r"FAILED on ranks 0, 1 \(GradScaler\): this rank has not skipped",
     ),
@@ -131,7 +131,7 @@ DEFECTS = {
         needs_device=True,
     ),
     "a fallback that leaves the replicas apart": Defect(
-        "lasgd.ddp.choice.equalizing.wait_mean",
+        "lasgd.ddp.states.equalizing.wait_mean",
         keep_own_weights,
         r"FAILED on ranks 0, 1 \(a fallback to one gradient\): the replicas differ",
     ),

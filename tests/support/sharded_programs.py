@@ -206,7 +206,7 @@ def skipping_machine():
         is_exact = torch.tensor(float(step > 10 and not lasgd.stats()["lasgd/is_averaging"]))
         dist.all_reduce(is_exact)
         if is_exact:
-            ddp_programs.coordinator().wait_exact_for_good("the test says so")
+            ddp_programs.coordinator().step.switch.wait_exact_for_good("the test says so")
         if step == 30:
             return result(model)
 
@@ -220,7 +220,7 @@ def failing_column():
 
     def may_step(step):
         if (RANK % 2, step) == (1, 20):
-            ddp_programs.coordinator().background.averager.lifecycle.fail(
+            ddp_programs.coordinator().step.switch.averaged.averager.lifecycle.fail(
                 lasgd.PeerError("planted"), ""
             )
         return True

@@ -48,7 +48,7 @@ for block in range(-2, BLOCKS):
         ratios.append(pair[0] / pair[1])
 
 cycles = []
-averager = current_coordinator().background.averager
+averager = current_coordinator().step.switch.averaged.averager
 for _ in range(BLOCKS):
     first_round, begin_s = averager.run_state.round, time.perf_counter()
     time_block(twin)

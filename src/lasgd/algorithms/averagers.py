@@ -34,8 +34,8 @@ from lasgd.averaging.interface.status import RankStatusField, StepTimer
 from lasgd.averaging.model.fragment_store import estimate_bytes
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.model.write_monitor import WriteMonitor
+from lasgd.averaging.optimizer.inspection import optimizer_parameters
 from lasgd.averaging.optimizer.overwrite_probe import OverwriteProbe
-from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.averaging.placement import MAX_USE, has_room, may_use_device
 from lasgd.averaging.reducer import Reducer
 from lasgd.averaging.round_options import RoundOptions

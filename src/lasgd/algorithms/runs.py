@@ -15,7 +15,7 @@ from torch.utils._pytree import tree_leaves
 from lasgd.algorithms.averagers import BlockingAverager, GradientAverager, WholeModelAverager
 from lasgd.algorithms.registry import Algorithm, Lasgd
 from lasgd.averaging.averager import Averager
-from lasgd.averaging.optimizer.step_hooks import CopySafeHook, OptimizerHooks, has_closure
+from lasgd.averaging.optimizer.local_steps import LocalSteps
 from lasgd.elastic.data.batch_iterator import LoopPosition
 from lasgd.elastic.data.shared_samples import SharedData
 from lasgd.elastic.loop.ending import LOOP_ADVICE, RunEnding
@@ -25,6 +25,7 @@ from lasgd.elastic.loop.training_run import TrainingRun
 from lasgd.elastic.monitoring.component import RunComponent
 from lasgd.errors import ConfigurationError
 from lasgd.network.transport.base import P2PTransport
+from lasgd.system.module_hooks import CopySafeHook
 
 
 def run_class_of(algorithm: Algorithm) -> type[TrainingRun]:
@@ -95,16 +96,16 @@ class BlockingRun(WholeModelRun):
         return super().bytes_sent + (0 if self._p2p is None else self._p2p.bytes_sent)
 
 
-class _SynchronousHooks(OptimizerHooks):
-    def _on_pre(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        if has_closure(args, kwargs):
+class _SynchronousSteps(LocalSteps):
+    def before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+        if has_closure:
             raise ConfigurationError(
                 "a closure computes gradients within the step, when it is too late to average "
                 "them. Call backward() first, and then optimizer.step() without a closure"
             )
         if optimizer in self._stepped:  # each of its steps needs an average, also within a batch
             self.end_step(optimizer)
-        return super()._on_pre(optimizer, args, kwargs)
+        super().before_step(optimizer, has_closure)
 
 
 class _SynchronousEnding(_BlockingEnding):
@@ -122,7 +123,7 @@ class SynchronousRun(BlockingRun):
     """The run of synchronous SGD."""
 
     AVERAGER = GradientAverager
-    HOOKS = _SynchronousHooks
+    LOCAL_STEPS = _SynchronousSteps
     ENDING = _SynchronousEnding
 
     def __init__(self, plan: RunPlan, batch_sizes: Mapping[int, int]):

@@ -9,7 +9,7 @@
     averager.close()
 
 It runs the two coroutines of lasgd.py: `compute` within these calls, and `communicate` on the
-communicator's thread. `OptimizerHooks` makes the calls for a loop that cannot be edited.
+communicator's thread. `LocalSteps` makes the calls for a loop that cannot be edited.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from lasgd.averaging.interface.status import RankCounters, StepTimer
 from lasgd.averaging.model.fragment_store import estimate_bytes
 from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.model.write_monitor import WriteMonitor
-from lasgd.averaging.optimizer.override import HyperparameterOverride, has_torch_step
+from lasgd.averaging.optimizer.inspection import clear_state, has_torch_step, optimizer_parameters
+from lasgd.averaging.optimizer.override import HyperparameterOverride
 from lasgd.averaging.optimizer.overwrite_probe import OverwriteProbe
-from lasgd.averaging.optimizer.step_hooks import clear_state, optimizer_parameters
 from lasgd.averaging.placement import Placement, may_use_device
 from lasgd.averaging.reducer import CompressingReducer, Reducer
 from lasgd.averaging.round_options import RoundOptions, RuleOptions, count_fragments
@@ -189,7 +189,7 @@ class Averager:
             local=self.replica.layout.local,
             low_precision=self._rule.low_precision,
         )
-        self.replica.set_outer_momentum(override.outer_momentum_of)
+        self.replica.outer.use_momenta(override.outer_momentum_of)
         return override
 
     def _create_probes(self) -> list[OverwriteProbe]:

@@ -130,7 +130,7 @@ def average_fragment(
 
     # Local steps continue meanwhile. In a compressed round, s_i becomes the part that was actually
     # sent. A sparse round multiplies the update of m by the gain 1 / (1 - beta) instead of adding
-    # outer momentum (averaging/compression/compressed_all_reduce.py).
+    # outer momentum (averaging/model/outer_optimizer.py).
     outcome = yield AllReduceMean(sent)
     if isinstance(outcome, FailedResponse):
         # Nothing is lost, because the local steps are still in x_i. The next WaitNextRound either

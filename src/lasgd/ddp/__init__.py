@@ -1,17 +1,23 @@
 """The drop-in: replacements for DDP, FSDP2 and DeepSpeed that do not wait for a slow network.
 
-    __main__        `python -m lasgd.ddp`, which gives all three to an unedited program
-    patching        makes the replacements; `bootstrap/` repeats them in child processes
-    wrappers/       the replacements
-    choice/         switches all ranks between exact, compressed and averaged steps
-    pauses/         gives the program the mean when it evaluates or saves
-    checks/         find the programs and the ranks for which averaging would be wrong
-    reporting/      the statistics, the printed lines and the run folder
-    ranks/          the machines, their link, and lasgd's connections between them
-    interception/   changes to PyTorch that several of these need
+Start with training/step.py, which follows one training step. Control runs down this list, and only
+values travel back:
 
-A *pass* is a backward pass in which DDP would all-reduce gradients. All ranks of a correct DDP
-program make the same passes, so they can agree to switch at a pass. In the *safe state*, which is
-exact or compressed, all ranks have one gradient and one model.
-To the coordinator, a sharded model is a wrapper too.
+    __main__        `python -m lasgd.ddp`, which gives the wrappers to an unedited program
+    patching        installs them; `bootstrap/` repeats that in child processes
+    wrappers/       what the program calls; they report its forward and backward passes
+    training/       the step, and the switch between the states
+    states/         exact, compressed and averaged
+    pauses/         gives the program the mean when it evaluates or saves
+    marking/        keeps the program's collectives of its local shards right
+    clipping/       gives its gradient norms the size that they have under DDP
+    program/        its models and its optimizers
+    checks/         take the facts of all machines, and return a verdict
+    choice/         the table of legal moves, and the times that cause them
+    reporting/      the statistics, the printed lines and the run folder
+    ranks/          the machines, their link, and the statuses that they exchange
+    interception/   hooks into PyTorch that several of these need
+
+A *pass* is a synchronized backward pass, in which DDP would all-reduce gradients. A *node* is the
+ranks of one machine. The *plain program* is the program as it runs without lasgd.
 """

@@ -12,7 +12,8 @@ from typing import Any
 
 from wrapt import register_post_import_hook
 
-_is_installed = False
+from lasgd.ddp.wrappers.this_process import PROCESS
+from lasgd.system.replacements import WRAPPERS
 
 
 def bootstrap_variables(module: str) -> dict[str, str]:
@@ -27,10 +28,9 @@ def install() -> None:
     PyTorch is not imported here, because the program may first set environment variables for it.
     Call it before the program's imports: a module that has only begun would count as complete.
     """
-    global _is_installed
-    if _is_installed:  # `lasgd run` may start `-m lasgd.ddp`
+    if PROCESS.is_patched:  # `lasgd run` may start `-m lasgd.ddp`
         return
-    _is_installed = True
+    PROCESS.is_patched = True
     register_post_import_hook(_replace_ddp, "torch")
     register_post_import_hook(_replace_fully_shard, "torch.distributed.fsdp")
     register_post_import_hook(_replace_fully_shard, "torch.distributed._composable.fsdp")
@@ -47,8 +47,8 @@ def _replace_ddp(torch: Any) -> None:
     from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
     from lasgd.ddp.wrappers.modes import explain_step
 
-    torch.nn.parallel.DistributedDataParallel = DistributedDataParallel
-    torch.nn.parallel.distributed.DistributedDataParallel = DistributedDataParallel
+    for module in (torch.nn.parallel, torch.nn.parallel.distributed):
+        WRAPPERS.assign(module, "DistributedDataParallel", DistributedDataParallel)
     register_optimizer_step_pre_hook(torch._disable_dynamo(explain_step))
     separate_starts()
 
@@ -64,7 +64,7 @@ def _replace_fully_shard(module: Any) -> None:
 
         return fsdp.fully_shard(*args, **kwargs)
 
-    module.fully_shard = fully_shard
+    WRAPPERS.assign(module, "fully_shard", fully_shard)
 
 
 def _replace_deepspeed(deepspeed: Any) -> None:

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 from torch.optim import Optimizer
 
-from lasgd.averaging.optimizer.step_hooks import check_optimizers, optimizer_parameters
+from lasgd.averaging.optimizer.inspection import check_optimizers, optimizer_parameters
 from lasgd.averaging.tensors.flat_layout import check_not_lazy
 from lasgd.elastic.loop.run_plan import AttachArguments
 from lasgd.errors import ConfigurationError, unknown_name_error

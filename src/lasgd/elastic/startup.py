@@ -12,7 +12,7 @@ from typing import Any
 from torch import nn
 
 from lasgd.averaging.interface.status import SHARED_STATISTICS
-from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.averaging.optimizer.inspection import optimizer_parameters
 from lasgd.averaging.round_options import wait_precisions
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.averaging.update_rule.families import VARIABLE, family_of

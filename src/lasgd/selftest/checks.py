@@ -23,6 +23,7 @@ from lasgd.averaging.compression.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, C
 from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
 from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
+from lasgd.ddp.states.averaged import AveragedState
 from lasgd.ddp.wrappers.data_parallel import DistributedDataParallel
 from lasgd.ddp.wrappers.registration import current_coordinator
 from lasgd.errors import LasgdError
@@ -262,10 +263,11 @@ def _expect(condition: Any, problem: str) -> None:
         raise CheckError(problem)
 
 
-def _background() -> Any:
-    background = current_coordinator().background
-    _expect(background, "the training is not being averaged")
-    return background
+def _background() -> AveragedState:
+    averaged = current_coordinator().step.switch.averaged
+    if averaged is None:
+        raise CheckError("the training is not being averaged")
+    return averaged
 
 
 def _averager() -> Any:
@@ -286,7 +288,7 @@ def observe_rounds(observe: Callable[[], None]) -> None:
 
 
 def _gathered(value: Any, schema: Any = None) -> list[Any]:
-    return current_coordinator().cluster.wait_gathered("a check", value, schema or type(value))
+    return current_coordinator().run.cluster.wait_gathered("a check", value, schema or type(value))
 
 
 def _have_one_model(training: Training) -> bool:

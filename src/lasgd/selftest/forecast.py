@@ -53,7 +53,7 @@ def wait_forecast(
     on_stage: Callable[[str], None],
 ) -> Forecast:
     """Trains with both methods for the same steps. Collective."""
-    cluster = current_coordinator().cluster
+    cluster = current_coordinator().run.cluster
     busy = Busy(device)
 
     def time_steps(training: Training, count: int, is_joint: bool = False) -> float:
@@ -116,8 +116,8 @@ def wait_forecast(
         ddp=ddp,
         is_ddp_estimated=timed_steps <= 0,
         lasgd=Measurement(own_s, *_read_memory(device), training.evaluate()),
-        is_averaging=coordinator.background is not None,
-        notes=coordinator.monitor.notes,
+        is_averaging=coordinator.step.switch.averaged is not None,
+        notes=coordinator.run.monitor.notes,
     )
 
 

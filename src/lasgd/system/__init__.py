@@ -13,6 +13,8 @@
     terminal            the encoding of output, and the quoting of commands
     user_input          environment variables and pasted text, as people make them
     extras              the optional dependencies
+    module_hooks        a hook that a model can be copied and pickled with
+    replacements        every name of another library that lasgd replaces
     devices             CPUs and the kinds of GPUs
     pinned_memory       host memory for copies from and to a GPU
     torch_distributed   what this build of PyTorch offers of `torch.distributed`

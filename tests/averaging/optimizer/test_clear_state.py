@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from lasgd.averaging.optimizer.step_hooks import clear_state
+from lasgd.averaging.optimizer.inspection import clear_state
 
 
 @pytest.mark.parametrize("count", [7, torch.tensor([7])], ids=["number", "tensor"])

@@ -23,8 +23,8 @@ from helpers import (
 )
 from lasgd.averaging.agreement.run_state import EndReason
 from lasgd.averaging.interface.requests import AllReduceResult
+from lasgd.averaging.optimizer.local_steps import WARN_AFTER_STEPS
 from lasgd.averaging.optimizer.override import MAX_BYPASSED_STEPS
-from lasgd.averaging.optimizer.step_hooks import WARN_AFTER_STEPS
 from lasgd.errors import ConfigurationError
 from scripted_driver import vector
 from scripted_network import ScriptedNetwork

@@ -8,6 +8,7 @@ import torch
 from lasgd.averaging.optimizer.override import HyperparameterOverride
 from lasgd.averaging.update_rule.hyperparameters import NOISE_EXPONENT, Conditions
 from lasgd.errors import ConfigurationError
+from observed_steps import observe_steps
 
 CONDITIONS = Conditions(ranks=2 ** (1 / NOISE_EXPONENT), members=8)
 """So many ranks that Adam's steps are twice as long."""
@@ -284,8 +285,7 @@ def test_an_unknown_class_is_left_unchanged_and_the_description_says_how_to_name
 def test_the_description_has_the_users_values_even_within_a_step():
     weight, optimizer = made(torch.optim.AdamW)
     descriptions = []
-    # Like the hook that ends a local step, this one runs before the user's values are restored.
-    optimizer.register_step_post_hook(lambda *_: descriptions.append(override.describe(CONDITIONS)))
+    observe_steps(optimizer, lambda: descriptions.append(override.describe(CONDITIONS)))
     override = HyperparameterOverride([optimizer], lambda: CONDITIONS)
     stepped(weight, optimizer, steps=1)
     assert descriptions == [override.describe(CONDITIONS)]
@@ -296,9 +296,7 @@ def test_a_step_that_may_be_compiled_sees_few_distinct_constants_while_speeds_va
     conditions = Conditions(ranks=2, members=2)
     HyperparameterOverride([optimizer], lambda: conditions)
     decays = set()
-    optimizer.register_step_pre_hook(
-        lambda *_: decays.add(optimizer.param_groups[0]["weight_decay"])
-    )
+    observe_steps(optimizer, lambda: decays.add(optimizer.param_groups[0]["weight_decay"]))
     for speed in range(1, 21):
         conditions = conditions._replace(ranks=1 + speed / 20)
         stepped(weight, optimizer, steps=1)

@@ -5,7 +5,7 @@ import math
 import torch
 
 import simulated_device
-from lasgd.averaging.optimizer.step_hooks import SkippedStepCounter
+from lasgd.averaging.optimizer.local_steps import SkippedStepCounter
 from simulated_devices import on_devices
 
 

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from lasgd.averaging.model.write_detector import Fingerprinter, WriteDetector
-from lasgd.averaging.optimizer.step_hooks import OptimizerHooks
+from lasgd.averaging.optimizer.local_steps import LocalSteps
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 
 
@@ -53,7 +53,7 @@ def train(loop, kind, count, written_at=None):
         if written_at and written_at[0] == len(places):
             model[written_at[1]].data[3] += 1.0
 
-    OptimizerHooks(optimizers, detector.check, at_boundary, detector)
+    LocalSteps(optimizers, detector.check, at_boundary, detector)
     for _ in range(3):
         loop(optimizers, script)
     return reported, len(places) // 3

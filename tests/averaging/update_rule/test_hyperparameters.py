@@ -16,6 +16,7 @@ from lasgd.averaging.update_rule.hyperparameters import (
     choose_round_steps,
     derive_update,
 )
+from observed_steps import observe_steps
 
 EIGHT = Conditions(ranks=8, members=8)
 REGIMES = {
@@ -135,7 +136,7 @@ def test_the_override_steps_with_what_the_rule_returns():
     expected = derive_update(families.ADAMW, optimizer.param_groups[0], EIGHT)
     override = HyperparameterOverride([optimizer], lambda: EIGHT)
     used = {}
-    optimizer.register_step_pre_hook(lambda *_: used.update(optimizer.param_groups[0]))
+    observe_steps(optimizer, lambda: used.update(optimizer.param_groups[0]))
     optimizer.step()
     assert expected.local.items() <= used.items()
     assert override.outer_momentum_of(weight) == expected.outer_momentum

@@ -52,7 +52,7 @@ config = lasgd.AveragingConfig(checkpoint_every_s=1.0)
 averaging = lasgd.attach(model, optimizer, samples=samples, batch_size=8, run="run", config=config)
 if dist.get_rank() == 0 and averaging.runtime.run_state.world_size > 1:  # else it has none
     assert (
-        averaging.runtime.replica.outer_momentum_of(
+        averaging.runtime.replica.outer.momentum_of(
             averaging.runtime.replica.layout.slots[0].tensor()
         )
         > 0

@@ -17,16 +17,10 @@ from decoders.network import Process
 from decoders.target import EndOfInput, Target, assert_printable, messages_of, sequence
 from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.update_rule.scales import MAX_EXPONENT, AgreedScales
-from lasgd.ddp.checks.lockstep import (
-    IterationTimes,
-    Position,
-    Resumed,
-    Status,
-    find_conflict,
-    find_disagreement,
-)
-from lasgd.ddp.checks.norms import NormRatios
 from lasgd.ddp.checks.unlike_data import GradientComparison
+from lasgd.ddp.clipping.norm_ratios import NormRatios
+from lasgd.ddp.ranks.call_log import Position, find_conflict
+from lasgd.ddp.ranks.reports import IterationTimes, Resumed, Status, find_disagreement
 from lasgd.elastic.checkpoint import transfer
 from lasgd.elastic.membership.initial_sync import compare_details
 from lasgd.elastic.recording.rank_reports import RankReport, rank_record

@@ -18,12 +18,10 @@ parameters and enters its next contribution (Seide et al., "1-Bit Stochastic Gra
 weighted contributions thus sum to W m, and correcting each rank by m minus its contribution
 preserves the weighted sum of all replicas up to floating-point rounding. (A recovering rank has
 weight 0, so the error of a chunk that it owns is lost.) That correction is Q(g a) - q_j / w_j, so
-it follows from the codes, without a further pass over c or m (model/coded_correction.py).
+it follows from the codes, without a further pass over c or m (model/outer_optimizer.py).
 
-The gain g is 1 with a dense codec. With the sparse codec it is 1 / (1 - beta), and replaces outer
-momentum beta, which would amplify every update of the mean by that factor over later rounds. Error
-feedback already spreads an update over several rounds. Only the owner applies the gain, so the
-ranks need not agree on it.
+The gain g is 1 with a dense codec. With the sparse codec it replaces outer momentum. Only the owner
+applies the gain, so the ranks need not agree on it.
 
 With a `decay` d, the sparse codec counts the share d of what it leaves out as sent. That share is
 lost, so that old progress does not keep the replicas apart (`RoundFormat.decay`). Parameters
@@ -261,7 +259,7 @@ class CompressedRound:
             codec.encode(values, rows)
             return
         codec.encode(values, rows, self._sent.decay)
-        unamplified = [run for run, beta in self._runs(values, offset) if not beta]
+        unamplified = [run for run, gain in self._runs(values, offset) if gain == 1]
         if unamplified:
             decoded = torch.zeros_like(values)
             codec.add_decoded(rows.unsqueeze(0), decoded)
@@ -379,14 +377,14 @@ class CompressedRound:
         """Returns views of the `chunk` at `offset` of the fragment, each with its gain."""
         if self._codec.name != "sparse":
             return []
-        return [(chunk[run], 1 / (1 - beta)) for run, beta in self._runs(chunk, offset) if beta]
+        return [(chunk[run], gain) for run, gain in self._runs(chunk, offset) if gain != 1]
 
     def _runs(self, chunk: Tensor, offset: int) -> Iterator[tuple[slice, float]]:
-        """Yields the ranges of the `chunk` at `offset`, each with its outer momentum."""
+        """Yields the ranges of the `chunk` at `offset`, each with its gain."""
         begin = 0
-        for end, beta in self._sent.momenta:
+        for end, gain in self._sent.gains:
             if begin < offset + len(chunk) and offset < end:
-                yield slice(max(0, begin - offset), end - offset), beta
+                yield slice(max(0, begin - offset), end - offset), gain
             begin = end
 
     def _chunk(self, owner: int, blocks: range) -> Tensor:

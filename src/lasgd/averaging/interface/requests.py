@@ -77,7 +77,9 @@ class AllReduceInput:
     is_gradient: bool = False  # otherwise the values are model weights
     buffers: int = 0  # how many of the last values belong to the model's buffers
     momenta: Momenta = ()
-    """The outer momentum, which a sparse round applies as a gain."""
+    """The outer momentum of each range of parameters."""
+    gains: Momenta = ()
+    """The factors by which a sparse round multiplies the update of the mean instead."""
     scales: Sequence[tuple[int, int, float]] = ()
     """The offsets and the factor of each range of parameters whose update is rescaled while it is
     compressed."""

@@ -77,6 +77,21 @@ class ExternalWrites:
         """Whether this rank sends no updates and takes no corrections, because it has written."""
         return bool(self.pending) and self._recovery.is_healthy
 
+    def use_detector(self, detector: WriteDetector) -> None:
+        """Collects the writes of `detector` from now on. It needs no lock."""
+        self.detector = detector
+
+    def pop_unmatched(self, after_steps: int) -> str:
+        """Removes an `unmatched` write of at least this age, and returns its tensor's name or "".
+
+        It needs no lock. At worst, a write that is recorded meanwhile gets no warning of its own.
+        """
+        unmatched = self.unmatched
+        if unmatched is None or self._counters.local_steps < unmatched[0] + after_steps:
+            return ""
+        self.unmatched = None
+        return unmatched[1]
+
     def collect(self) -> None:
         """Records the writes that the detector has found. Call it before using r or the copies."""
         if self.detector is None:

@@ -57,14 +57,14 @@ from lasgd.averaging.interface.requests import (
     Momenta,
 )
 from lasgd.averaging.interface.status import Health, RankCounters, RankRequestFlags
-from lasgd.averaging.model.coded_correction import add_coded_correction, read_coded_correction
 from lasgd.averaging.model.external_writes import ExternalWrites
 from lasgd.averaging.model.final_average import FinalAverage
 from lasgd.averaging.model.fragment_cycle import ALL_FRAGMENTS, CopySchedule, FragmentCycle
 from lasgd.averaging.model.fragment_state import FragmentState, ResidualState
 from lasgd.averaging.model.fragment_store import FragmentStore
+from lasgd.averaging.model.outer_optimizer import OuterOptimizer, own_momenta, sparse_gains
 from lasgd.averaging.model.recovery import Recovery
-from lasgd.averaging.tensors.flat_layout import FlatLayout, ModelFragment, Section
+from lasgd.averaging.tensors.flat_layout import FlatLayout, ModelFragment
 from lasgd.averaging.tensors.fragment_views import FragmentViews
 from lasgd.averaging.tensors.model_reader import ModelReader
 from lasgd.averaging.tensors.stream_fences import create_fences
@@ -86,6 +86,7 @@ class Replica:
     Everything else is delegated to these attributes:
 
         store           the shared memory and its lock               fragment_store.py
+        outer           the correction, with outer momentum          outer_optimizer.py
         cycle           which fragment is next                       fragment_cycle.py
         copy_schedule   which fragments are handed over              fragment_cycle.py
         scales          how large each parameter's updates are       scales.py
@@ -117,7 +118,6 @@ class Replica:
     ):
         layout = model if isinstance(model, FlatLayout) else FlatLayout(model)
         self.counters = counters
-        self.outer_momentum_of: Callable[[Tensor], float] | None = None
         self.merged: set[int] = set()
         """The indices of the fragments that merges have changed. Its reader empties it."""
         self._may_merge = True
@@ -126,6 +126,7 @@ class Replica:
         self.fences = create_fences(layout.device, averages_on_host)
         self.fences.may_pin = not may_move
         self.store = FragmentStore(layout, self.fences, fragments, keeps_mean)
+        self.outer = OuterOptimizer(self.store, counters)
         self.recovery = Recovery(self.store, counters)
         self.reader = ModelReader(self.fences)
         self.writes = ExternalWrites(self.store, self.recovery, counters)
@@ -134,10 +135,6 @@ class Replica:
         self.scales = UpdateScales(counters)
         self.final = FinalAverage(self.store, self.recovery, self.writes)
         self.fences.after_training()  # orders the communicator's first read after all of this
-
-    def set_outer_momentum(self, of_parameter: Callable[[Tensor], float]) -> None:
-        """Gives each parameter its own outer momentum. Call it before the first round."""
-        self.outer_momentum_of = of_parameter
 
     # 1. Snapshot
 
@@ -160,7 +157,7 @@ class Replica:
             the fragment has no usable copy  s = m', the latest mean, with `has_update` False
             the rank is recovering           s = 0, with weight 0
 
-        `momentum` is the outer momentum of the round. Unless it is 0, `outer_momentum_of` takes
+        `momentum` is the outer momentum of the round. Unless it is 0, `outer.momentum_of` takes
         precedence. `exponents` are the agreed scales (scales.py). After an external write, no copy
         is usable. The result is valid until the next snapshot.
         """
@@ -247,35 +244,17 @@ class Replica:
             views.sent.zero_()  # weight 0 alone would not keep NaN out of the sum
         self.counters.request(RankRequestFlags.NO_UPDATE, not has_update)
         values = views.sent if self.sends_from_device else self.store.to_host(views.sent)
+        momenta = self.outer.find_momenta(views.fragment, momentum)
         return AllReduceInput(
             values,
             weight=float(not is_recovering),
             begin=views.fragment.begin,
             buffers=views.sent_buffers.numel(),
-            momenta=self._momenta(views.fragment, momentum),
+            momenta=momenta,
+            gains=sparse_gains(momenta),
             scales=scaled_ranges(views.fragment.rows, exponents or {}, views.fragment.begin),
             has_update=has_update,
         )
-
-    def _momenta(self, fragment: ModelFragment, momentum: float | None) -> Momenta:
-        """Returns the outer momentum of a fragment's parameters, or nothing if all have 0."""
-        of_parameter = self.outer_momentum_of
-        if momentum == 0 or (momentum is None and of_parameter is None):
-            return []
-        runs: list[tuple[int, float]] = []
-        for rows in fragment.rows:
-            if rows.slot.section is Section.BUFFER:
-                continue
-            beta = momentum or 0.0
-            if rows.slot.name in self.counters.written_parameters:
-                beta = 0.0  # it would amplify the masks or clamps that the script keeps applying
-            elif of_parameter is not None:
-                beta = of_parameter(rows.slot.tensor())
-            # Neighbours with the same momentum form one range, which takes fewer kernels.
-            if runs and runs[-1][1] == beta:
-                runs.pop()
-            runs.append((rows.end - fragment.begin, beta))
-        return runs if any(beta for _, beta in runs) else []
 
     # 2. Correct
 
@@ -290,18 +269,14 @@ class Replica:
     ) -> None:
         """Turns a round's mean m into a pending correction, which the next `merge` applies.
 
-            r <- r + (m - s) + beta (m - m') ;  m' <- m
-
-        m' is the fragment's previous mean. The last term is left out for buffers, while m' is
-        unknown, and as `_own_momenta` says. Call it after each round, before the next snapshot.
+        outer_optimizer.py has the arithmetic. Call it after each round, before the next snapshot.
 
         Args:
             fragment: The fragment that the round has averaged.
             sent: This rank's snapshot s. If its weight is 0, the rank recovers from m instead.
             outcome: The round's result, which holds m. A failure changes nothing.
             momentum: As in `snapshot_of_copy`, unless `sent` has its `momenta` already.
-            updating_share: The fraction of the contributing ranks that sent an update. Only
-                they add outer momentum, with beta / updating_share, so that the mean gets beta.
+            updating_share: The fraction of the contributing ranks that sent an update.
         """
         if isinstance(outcome, FailedResponse):
             return
@@ -311,8 +286,7 @@ class Replica:
         entry = self.store.states[fragment.index]
         views = entry.views
         latest = self.latest_mean
-        momenta = sent.momenta or self._momenta(fragment, momentum)
-        assert not momenta or latest is not None, "created without keeps_mean"
+        momenta = sent.momenta or self.outer.find_momenta(fragment, momentum)
         entry.record_averaged()
 
         with self.fences.side_stream():
@@ -324,55 +298,38 @@ class Replica:
             with self.store.lock:
                 self.fences.before_communicator_access()
                 self.writes.collect()
-                if self.writes.is_holding:  # m is a mean of the weights before the write
-                    momenta = []
-                elif sent.weight and outcome.add_update is not None:
-                    if latest is None or not latest.is_known(views):
-                        momenta = []
-                    own = self._own_momenta(momenta, sent, outcome, updating_share)
-                    add_coded_correction(entry, outcome, own)  # both terms at once
-                    momenta = []
-                elif sent.weight:
-                    entry.add_correction(mean, outcome.has_buffers)  # r <- r + (m - s)
-                elif self.is_healthy:  # a write has cancelled the recovery during this round
-                    momenta = []
-                else:
-                    largest_momentum = max((beta for _, beta in momenta), default=0.0)
-                    self.recovery.store_mean(entry, outcome, largest_momentum)
+                if not self.writes.is_holding:  # or m is a mean of the weights before the write
+                    self._add_correction(entry, sent, outcome, momenta, updating_share)
                 if latest is not None:
-                    own = self._own_momenta(momenta, sent, outcome, updating_share)
-                    latest.add_momentum(views, outcome, own)  # r <- r + beta (m - m') ;  m' <- m
+                    latest.store(views, outcome)  # m' <- m
                 self.fences.after_communicator_access()
             if is_copy:
                 self.fences.wait_side_stream()  # the next round overwrites the source of that copy
+
+    def _add_correction(
+        self,
+        entry: FragmentState,
+        sent: AllReduceInput,
+        outcome: AllReduceResult,
+        momenta: Momenta,
+        updating_share: float,
+    ) -> None:
+        if sent.weight:
+            self.outer.step(entry, outcome, own_momenta(momenta, sent, outcome, updating_share))
+        elif not self.is_healthy:  # or a write has cancelled the recovery during this round
+            largest_momentum = max((beta for _, beta in momenta), default=0.0)
+            self.recovery.store_mean(entry, outcome, largest_momentum)
+            if not self.recovery.reason.is_joining:  # or this rank's previous mean is outdated
+                own = own_momenta(momenta, sent, outcome, updating_share)
+                self.outer.add_momentum(entry.views, outcome, own)
 
     def read_correction(self, sent: AllReduceInput, outcome: AllReduceResult, begin: int) -> Tensor:
         """Returns m - s of the current round, without any gain. Call it before `correct`.
 
         It covers the fragment's parameters from the offset `begin` on, which may be negative.
         """
-        assert outcome.values is not None
         views = self.store.states[self.cycle.position].views
-        if outcome.add_update is not None:
-            return read_coded_correction(views, sent, outcome, begin)
-        mean = outcome.values[: views.parameter_end][begin:]
-        return devices.to_device(mean, views.sent.device) - views.sent_parameters[begin:]
-
-    def _own_momenta(
-        self,
-        momenta: Momenta,
-        sent: AllReduceInput,
-        outcome: AllReduceResult,
-        updating_share: float,
-    ) -> Momenta:
-        """Returns the outer momentum that this rank adds in this round, which may be none."""
-        if sent.weight == 0 and self.recovery.reason.is_joining:
-            return []  # this rank's previous mean is outdated
-        if not sent.has_update:
-            return []  # the ranks that have sent an update add this rank's share
-        if outcome.is_sparse:
-            return []  # the gain has taken the place of outer momentum
-        return [(end, beta / updating_share) for end, beta in momenta]
+        return self.outer.read_correction(views, sent, outcome, begin)
 
     # 3. Merge
 

@@ -34,7 +34,11 @@ class WriteMonitor:
         self._run_weights: tuple[tuple[TensorSlot, ...], Tensor] | None = None
         self._detector: WriteDetector | None = None  # while it is in use
         if is_enabled:
-            self._detector = self._writes.detector = WriteDetector(self._replica.layout)
+            self._use_detector(WriteDetector(self._replica.layout))
+
+    def _use_detector(self, detector: WriteDetector) -> None:
+        self._detector = detector
+        self._writes.use_detector(detector)
 
     def accept(self) -> None:
         """Records the model's current values as the result of training."""
@@ -67,7 +71,7 @@ class WriteMonitor:
             detector.accept()
         else:  # parameters have been unfrozen
             detector = WriteDetector(self._replica.layout, detector.ignored)
-            self._detector = self._writes.detector = detector
+            self._use_detector(detector)
         while self._writes.recurring:
             slot = self._writes.recurring.popleft()
             if slot.section is Section.BUFFER and slot.name in detector.ignored:
@@ -164,14 +168,10 @@ class WriteMonitor:
 
     def _warn_if_undone(self, after_steps: int) -> None:
         """Warns if the leader has not matched a write of this rank within `after_steps` steps."""
-        unmatched = self._writes.unmatched
-        counters = self._replica.counters
-        if unmatched is None or counters.local_steps < unmatched[0] + after_steps:
-            return
-        self._writes.unmatched = None
-        if not self._writes.are_recurring:
+        name = self._writes.pop_unmatched(after_steps)
+        if name and not self._writes.are_recurring:
             self._warn(
-                f"this rank's change of {unmatched[1]!r} outside of optimizer.step() was undone, "
+                f"this rank's change of {name!r} outside of optimizer.step() was undone, "
                 "because only the leader's changes count. Make it on every rank at the same point "
                 "of training, such as the end of an epoch"
             )

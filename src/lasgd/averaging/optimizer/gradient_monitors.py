@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from lasgd.averaging.optimizer.step_hooks import find_instances, optimizer_parameters
+from lasgd.averaging.optimizer.inspection import find_instances, optimizer_parameters
 from lasgd.system.devices import HostCopy
 
 INTERVAL_STEPS = 4

@@ -12,8 +12,6 @@ Many programs with one objective leave them too, so they are a reason for cautio
 
 from __future__ import annotations
 
-import functools
-import weakref
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -21,7 +19,8 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.averaging.optimizer.inspection import optimizer_parameters
+from lasgd.system.replacements import AUTOGRAD_GRAPHS
 from lasgd.system.threads import is_in_backward
 from lasgd.system.torch_distributed import is_dtensor
 
@@ -47,8 +46,9 @@ class GraphProbe:
         self._is_sharded = is_view or any(map(is_dtensor, parameters))
         self._reached: set[int] = set()
         self._has_reached: bool | None = None  # in any pass since the latest step, if there was one
-        _observe_passes()
-        _looking.add(self)
+        if not AUTOGRAD_GRAPHS.is_active:
+            _observe_passes()
+        AUTOGRAD_GRAPHS.add_listener(self)
 
     def record_steps(self, steps: int) -> None:
         """Decides from the number of `steps` so far whether to examine the next passes."""
@@ -57,13 +57,13 @@ class GraphProbe:
         self._has_reached = None
         is_due = steps < FIRST_STEPS or (steps + 1).bit_count() == 1
         if is_due and not self.doubt:
-            _looking.add(self)
+            AUTOGRAD_GRAPHS.add_listener(self)
         else:
             self.close()
 
     def close(self) -> None:
         """Stops examining passes."""
-        _looking.discard(self)
+        AUTOGRAD_GRAPHS.remove_listener(self)
 
     def add_pass(self, reached: set[int], doubt: str) -> None:
         """Records the ids of the parameters that a pass has `reached`, and what it has shown."""
@@ -78,10 +78,6 @@ class GraphProbe:
         self.doubt = self.doubt or doubt
 
 
-_looking: weakref.WeakSet[GraphProbe] = weakref.WeakSet()
-
-
-@functools.cache
 def _observe_passes() -> None:
     """Wraps the function in which `backward` and `grad` end, however they were imported."""
     from torch._dynamo.eval_frame import skip_code
@@ -93,12 +89,12 @@ def _observe_passes() -> None:
     def examine_and_run(roots: Any, *args: Any, **kwargs: Any) -> Any:
         # Reentrant checkpointing runs a pass for a part of the model within the program's pass.
         is_own = not torch.compiler.is_compiling() and not is_in_backward()
-        if is_own and _looking:
+        if is_own and AUTOGRAD_GRAPHS.listeners(GraphProbe):
             _examine(roots, inputs=args[INPUTS_POSITION])
         return run_backward(roots, *args, **kwargs)
 
     skip_code(examine_and_run.__code__)  # or a compiled step would trace it instead of running it
-    torch.autograd._engine_run_backward = examine_and_run
+    AUTOGRAD_GRAPHS.assign(torch.autograd, "_engine_run_backward", examine_and_run)
 
 
 @torch._disable_dynamo
@@ -114,7 +110,7 @@ def _examine(roots: Sequence[Any], inputs: Sequence[Any]) -> None:
     reached = {id(each) for each in leaves if isinstance(each, nn.Parameter)}
     if inputs:
         reached &= set(map(id, inputs))
-    for probe in list(_looking):
+    for probe in AUTOGRAD_GRAPHS.listeners(GraphProbe):
         probe.add_pass(reached, doubt)
 
 

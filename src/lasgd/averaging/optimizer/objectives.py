@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from lasgd.averaging.optimizer.graphs import GraphProbe
+from lasgd.averaging.optimizer.inspection import optimizer_parameters
 from lasgd.averaging.optimizer.reversals import ReversalProbe
-from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
 from lasgd.averaging.update_rule.hyperparameters import (
     MAX_LOCAL_MOMENTUM,
     Hyperparameters,

@@ -17,15 +17,15 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from lasgd.averaging.optimizer.gradient_monitors import ClippingMonitor, GradientCounter
+from lasgd.averaging.optimizer.inspection import (
+    has_known_step,
+    has_torch_step,
+    optimizer_parameters,
+)
 from lasgd.averaging.optimizer.objectives import ObjectiveMonitor, has_little_momentum
 from lasgd.averaging.optimizer.schedule_free import ScheduleFreeCorrection
-from lasgd.averaging.optimizer.step_hooks import (
-    has_closure,
-    inherits_torch_step,
-    optimizer_parameters,
-    register_step_hooks,
-    wrap_closure,
-)
+from lasgd.averaging.optimizer.step_hooks import Order, StepStage, add_stage, remove_stage
+from lasgd.averaging.optimizer.substitution import Substitution
 from lasgd.averaging.tensors.flat_layout import memory_key
 from lasgd.averaging.update_rule import families
 from lasgd.averaging.update_rule.hyperparameters import (
@@ -41,15 +41,11 @@ MAX_BYPASSED_STEPS = 50
 """How many consecutive steps may run without optimizer hooks. A GradScaler skips a few steps
 legitimately."""
 
-TEMPORARY = "lasgd_temporary"
-"""The key that marks a parameter group which exists only during a step."""
 
 _GroupKey = tuple[Optimizer, int]
-_Rate = tuple[Any, int]
-"""A learning rate, and if it is a tensor, the count of its in-place operations."""
 
 
-class HyperparameterOverride:
+class HyperparameterOverride(StepStage):
     """Overrides learning rate, momentum and weight decay for the duration of `optimizer.step()`.
 
     Schedulers, logs and checkpoints therefore always see the user's values in `param_groups`.
@@ -111,8 +107,7 @@ class HyperparameterOverride:
         # Their first step has the user's values, in case it derives a new learning rate from them.
         self._unobserved = {each for each in optimizers if not has_known_step(each)}
 
-        # While they are overridden: the user's values in each group, and its local learning rate.
-        self._originals: dict[Optimizer, list[tuple[dict[str, Any], _Rate]]] = {}
+        self._substitutions: dict[Optimizer, Substitution] = {}  # during a step
         # The outer momentum that suits the latest step of each group.
         self._momenta: dict[_GroupKey, float] = {}
         # The user's learning rates of each group, since its parameters' previous round.
@@ -133,7 +128,7 @@ class HyperparameterOverride:
             # The communicator may ask for the outer momenta before the first step.
             self._override(optimizer)
             self._restore(optimizer)
-            self._handles += register_step_hooks(optimizer, self._before_step, self._after_step)
+            add_stage(optimizer, Order.HYPERPARAMETERS, self)
             # A step that has raised leaves the local values behind, which must not be saved.
             self._handles.append(optimizer.register_state_dict_pre_hook(self._restore))
 
@@ -198,15 +193,15 @@ class HyperparameterOverride:
 
     def _user_groups(self, optimizer: Optimizer) -> Sequence[Hyperparameters]:
         """Returns the user's groups, even in a step of `optimizer`, where a local step may end."""
-        if optimizer not in self._originals:
-            return optimizer.param_groups
-        pairs = zip(optimizer.param_groups, self._originals[optimizer], strict=False)
-        return [group | values for group, (values, _) in pairs]
+        substitution = self._substitutions.get(optimizer)
+        return substitution.read_original_groups() if substitution else optimizer.param_groups
 
     def close(self) -> None:
         """Removes the optimizer hooks. It is safe to call this more than once."""
         self._clipping.close()
         self.objectives.close()
+        for optimizer in self._families:
+            remove_stage(optimizer, self)
         for handle in self._handles:
             handle.remove()
         self._handles = []
@@ -253,23 +248,23 @@ class HyperparameterOverride:
 
     # Before a step
 
-    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
-        def with_originals(closure: Callable[[], Any]) -> Any:
-            # Lightning runs the user's whole training step in the closure.
-            self._restore(optimizer)
-            loss = closure()
-            if self._handles:  # if the closure has called `close`, no hook would restore the values
-                self.objectives.record_step(optimizer)
-                self._override(optimizer)
-            return loss
-
+    def before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+        """Substitutes the local values."""
         self.follow_corrections()
         if self._are_moments_fitted:
             self._scale_moments(is_fitted=False)
-        if not has_closure(args, kwargs):
+        if not has_closure:
             self.objectives.record_step(optimizer)
         self._override(optimizer)
-        return wrap_closure(args, kwargs, with_originals)
+
+    def before_closure(self, optimizer: Optimizer) -> None:
+        """Restores the user's values, because Lightning runs a whole training step in there."""
+        self._restore(optimizer)
+
+    def after_closure(self, optimizer: Optimizer) -> None:
+        """Substitutes the local values again."""
+        self.objectives.record_step(optimizer)
+        self._override(optimizer)
 
     def _override(self, optimizer: Optimizer) -> None:
         self._bypassed_steps = 0
@@ -282,7 +277,7 @@ class HyperparameterOverride:
         self.lr_scale = conditions.lr_scale
         written = {self._ids.get(name) for name in conditions.written}
         has_exceptions = bool(written or self._local or self._gradients.probabilities)
-        originals = self._originals[optimizer] = []
+        substitution = self._substitutions[optimizer] = Substitution(optimizer)
         moment_factors = self._moment_factors[optimizer] = []
         # The tuple is a copy, because `_split_group` appends groups.
         for index, group in enumerate(tuple(optimizer.param_groups)):
@@ -300,12 +295,10 @@ class HyperparameterOverride:
                 overrides = self._split_group(optimizer, group, own, written)
             if overrides and optimizer in self._unobserved:
                 overrides = {"lr": group["lr"]}
-            values = {name: group[name] for name in overrides}
             if "betas" in overrides:
                 factor = _moment_factor(group["betas"][0], overrides["betas"][0])
                 moment_factors.append((tuple(group["params"]), factor))
-            group.update(overrides)
-            originals.append((values, _read_rate(group)))
+            substitution.replace(group, overrides)
 
     def _add_rate(self, key: _GroupKey, rate: float | None, conditions: Conditions) -> float:
         """Records a group's learning rate, and returns the limit of its outer momentum."""
@@ -366,13 +359,14 @@ class HyperparameterOverride:
             values = {} if is_local else derive_update(family, group, own).local
             parts.append({**values, "params": parameters})
         for part in parts[1:]:
-            optimizer.param_groups.append({**group, **part, TEMPORARY: True})
+            self._substitutions[optimizer].add_group({**group, **part})
         return parts[0]
 
     # After a step
 
-    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if optimizer not in self._originals:  # hooks run twice if `step` calls `super().step`
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Restores the user's values, and measures what the rule needs of the step."""
+        if optimizer not in self._substitutions:  # hooks run twice if `step` calls `super().step`
             return
         self._restore(optimizer)
         self._unobserved.discard(optimizer)
@@ -388,20 +382,11 @@ class HyperparameterOverride:
 
     def _restore(self, optimizer: Optimizer) -> None:
         """Restores the user's groups and values, if they are overridden."""
-        originals = self._originals.pop(optimizer, None)
-        if originals is None:
+        substitution = self._substitutions.pop(optimizer, None)
+        if substitution is None:
             return
-        groups = optimizer.param_groups
-        # The list is changed in place, because the script may hold a reference to it.
-        groups[:] = [group for group in groups if TEMPORARY not in group]
-        has_own_schedule = False
-        for group, (values, (local_lr, version)) in zip(groups, originals, strict=False):
-            lr, new_version = _read_rate(group)
-            is_changed = lr is not local_lr or new_version != version
-            if "lr" in values and is_changed and not has_torch_step(optimizer):
-                has_own_schedule = True
-                del values["lr"]
-            group.update(values)
+        has_own_schedule = not has_torch_step(optimizer) and substitution.keep_changed_rates()
+        substitution.undo()
         if has_own_schedule:
             self._leave_unchanged(optimizer)
 
@@ -454,23 +439,6 @@ def _rate_as_number(group: Hyperparameters) -> float | None:
     if isinstance(rate, Tensor) and rate.is_cpu and rate.numel() == 1:
         return rate.item()
     return rate if isinstance(rate, int | float) else None
-
-
-def _read_rate(group: Hyperparameters) -> _Rate:
-    return group.get("lr"), getattr(group.get("lr"), "_version", 0)
-
-
-def has_torch_step(optimizer: Optimizer) -> bool:
-    """Returns whether an optimizer `inherits_torch_step`, or behaves like one that does.
-
-    lasgd's own view of a ZeRO optimizer does.
-    """
-    return getattr(optimizer, "is_view", False) or inherits_torch_step(optimizer)
-
-
-def has_known_step(optimizer: Optimizer) -> bool:
-    """Returns whether `step` is known neither to communicate nor to set the learning rate."""
-    return has_torch_step(optimizer) or families.class_name(type(optimizer)) in families.CLASSES
 
 
 def has_low_precision(group: Hyperparameters) -> bool:

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from lasgd.averaging.agreement.lifecycle import RunLifecycle
-from lasgd.averaging.optimizer.step_hooks import (
-    WriteObserver,
-    optimizer_parameters,
-    register_step_hooks,
-)
+from lasgd.averaging.optimizer.inspection import optimizer_parameters
+from lasgd.averaging.optimizer.local_steps import WriteObserver
+from lasgd.averaging.optimizer.step_hooks import Order, StepStage, add_stage, remove_stage
 from lasgd.errors import ConfigurationError
 from lasgd.system.torch_distributed import local_tensor
 
@@ -30,7 +27,7 @@ MIN_REMAINING = 0.25
 step."""
 
 
-class OverwriteProbe:
+class OverwriteProbe(StepStage):
     """Adds an offset to a small parameter during an early step, and checks that it is preserved.
 
     It measures an update in step 2 and adds the offset in step 3. If the outcome is unclear, it
@@ -47,15 +44,16 @@ class OverwriteProbe:
         self._offset: Tensor | None = None
         self._undo = ExitStack()  # subtracts the offset, if it has been added
         self._has_passed = False
-        self._handles = register_step_hooks(optimizer, self._before_step, self._after_step)
+        self._optimizer = optimizer
+        add_stage(optimizer, Order.OVERWRITE_PROBE, self)
 
     def close(self) -> None:
         """Removes the offset and the optimizer hooks."""
         self._undo.close()
-        for handle in self._handles:
-            handle.remove()
+        remove_stage(self._optimizer, self)
 
-    def _before_step(self, *_: Any) -> None:
+    def before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+        """Copies the probed parameter, and adds the offset once its size is known."""
         if self._parameter is None:
             return
         if self._before is not None:  # hooks run twice if `step` calls `super().step`
@@ -69,7 +67,8 @@ class OverwriteProbe:
             values.add_(self._offset)
             self._writes.accept()
 
-    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Measures the update, or what remains of the offset."""
         self._steps += 1
         is_power_of_two = self._steps.bit_count() == 1
         if self._parameter is None and not self._has_passed and is_power_of_two:

@@ -8,7 +8,6 @@ GPU, so a result may arrive a step later.
 from __future__ import annotations
 
 import functools
-import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,8 +20,9 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.optim import Optimizer
 from torch.utils.hooks import BackwardHook, RemovableHandle
 
-from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.averaging.optimizer.inspection import optimizer_parameters
 from lasgd.system.devices import HostCopy
+from lasgd.system.replacements import REVERSED_GRADIENTS
 from lasgd.system.torch_distributed import local_tensor
 
 MAX_COSINE = -0.999
@@ -44,7 +44,8 @@ class ReversalProbe:
         self._hooks: list[tuple[dict[int, Any], int, Callable]] = []  # the program's own
         self._pass = -1  # the latest one that has been seen
         self._samples: tuple[list[Tensor], Tensor] | None = None  # parameters, and a row for each
-        _observe_autograd()
+        if not REVERSED_GRADIENTS.is_active:
+            _observe_autograd()
 
     def has_found(self) -> bool:
         """Returns whether any gradient has been reversed so far."""
@@ -58,7 +59,7 @@ class ReversalProbe:
 
     def begin(self) -> None:
         """Starts looking."""
-        _looking.add(self)
+        REVERSED_GRADIENTS.add_listener(self)
         for parameter in self._watched:
             if parameter.requires_grad:
                 self._handles.append(parameter.register_post_accumulate_grad_hook(self._on_pass))
@@ -71,7 +72,7 @@ class ReversalProbe:
 
     def end(self) -> None:
         """Compares each `.grad` with what the backward pass has left, and stops looking."""
-        _looking.discard(self)
+        REVERSED_GRADIENTS.remove_listener(self)
         while self._handles:
             self._handles.pop().remove()
         while self._hooks:
@@ -134,10 +135,10 @@ def _cosines(first: Tensor, second: Tensor) -> Tensor:
 # Functions and hooks
 
 
-_looking: weakref.WeakSet[ReversalProbe] = weakref.WeakSet()
+def _active_probes() -> list[ReversalProbe]:
+    return REVERSED_GRADIENTS.listeners(ReversalProbe)
 
 
-@functools.cache
 def _observe_autograd() -> None:
     apply = BackwardCFunction.apply
     register_hook = Tensor.register_hook
@@ -145,24 +146,24 @@ def _observe_autograd() -> None:
 
     def apply_and_compare(node: Any, *received: Any) -> Any:
         result = apply(node, *received)
-        if _looking and len(received) == 1:
+        if _active_probes() and len(received) == 1:
             _compare(received, result)
         return result
 
     @functools.wraps(register_hook)
     def register_comparing(self: Tensor, hook: Callable) -> Any:
-        is_wanted = not torch.compiler.is_compiling() and _looking and not self.is_leaf
+        is_wanted = not torch.compiler.is_compiling() and _active_probes() and not self.is_leaf
         return register_hook(self, _comparing(hook) if is_wanted else hook)
 
     def construct_comparing(self: Any, module: Any, hooks: Any, pre_hooks: Any) -> None:
-        if not torch.compiler.is_compiling() and _looking:
+        if not torch.compiler.is_compiling() and _active_probes():
             hooks = [_comparing(each, position=1) for each in hooks]
             pre_hooks = [_comparing(each, position=1) for each in pre_hooks]
         construct_module_hook(self, module, hooks, pre_hooks)
 
-    BackwardCFunction.apply = apply_and_compare  # pyright: ignore[reportAttributeAccessIssue]
-    Tensor.register_hook = register_comparing
-    BackwardHook.__init__ = construct_comparing  # pyright: ignore[reportAttributeAccessIssue]
+    REVERSED_GRADIENTS.assign(BackwardCFunction, "apply", apply_and_compare)
+    REVERSED_GRADIENTS.assign(Tensor, "register_hook", register_comparing)
+    REVERSED_GRADIENTS.assign(BackwardHook, "__init__", construct_comparing)
 
 
 def _comparing(hook: Callable, position: int = 0) -> Callable:
@@ -171,7 +172,7 @@ def _comparing(hook: Callable, position: int = 0) -> Callable:
     @functools.wraps(hook)
     def call_and_compare(*arguments: Any) -> Any:
         result = hook(*arguments)
-        if _looking:
+        if _active_probes():
             _compare(arguments[position], result)
         return result
 
@@ -190,5 +191,5 @@ def _compare(received: Any, returned: Any) -> None:
     if (first.shape, first.device) == (second.shape, second.device) and first.numel() > 1:
         first, second = (each.detach().flatten().float() for each in (first, second))
         cosine = first.dot(second) / (first.norm() * second.norm())
-        for probe in list(_looking):
+        for probe in _active_probes():
             probe.cosines.append(HostCopy(cosine.view(1)))

@@ -61,37 +61,26 @@ class LatestMean:
         """Declares that no fragment has a previous mean."""
         self._known = set()
 
-    def add_momentum(
-        self, views: FragmentViews, outcome: AllReduceResult, momenta: Momenta
-    ) -> None:
-        """Adds `momentum * (mean - previous mean)` to a fragment's residual, and stores the mean.
-
-        It may overwrite `views.sent`.
-        """
+    def store(self, views: FragmentViews, outcome: AllReduceResult) -> None:
+        """Makes the mean of a round the latest one of its fragment."""
         assert outcome.values is not None
-        self._add_update(views, outcome, views.residual, momenta)
         # After a compressed round, both are the same memory, and nothing is copied.
         self.of(views.fragment).copy_(outcome.values)
         self._known.add(views.fragment.index)
-
-    def undo_update(
-        self, views: FragmentViews, outcome: AllReduceResult, shares: Momenta
-    ) -> Tensor:
-        """Returns a copy of a round's mean, without these `shares` of its latest update."""
-        assert outcome.values is not None
-        mean = outcome.values.clone()
-        self._add_update(views, outcome, mean, [(end, -share) for end, share in shares])
-        return mean
 
     def previous(self, views: FragmentViews, outcome: AllReduceResult) -> Tensor:
         """Returns the mean of a fragment's parameters before the round of `outcome`."""
         if outcome.add_update is None:
             return self._slice(views)
-        return self.undo_update(views, outcome, [(views.parameter_end, 1.0)])[: views.parameter_end]
+        assert outcome.values is not None
+        mean = outcome.values.clone()
+        self.add_update(views, outcome, mean, [(views.parameter_end, -1.0)])
+        return mean[: views.parameter_end]
 
-    def _add_update(
+    def add_update(
         self, views: FragmentViews, outcome: AllReduceResult, target: Tensor, momenta: Momenta
     ) -> None:
+        """Adds m - m', times the `momenta`, to `target`. It may overwrite `views.sent`."""
         mean = outcome.values
         if mean is None or not momenta or not self.is_known(views):
             return

@@ -21,8 +21,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from lasgd.averaging.optimizer.override import has_torch_step
-from lasgd.ddp.checks.lockstep import Checksums, Collator, Status
+from lasgd.averaging.optimizer.inspection import has_torch_step
+from lasgd.ddp.ranks.reports import Checksums, Collator, Status
 from lasgd.system.devices import HostCopy
 from lasgd.system.torch_distributed import plain_parts
 

@@ -16,7 +16,9 @@ import torch
 from torch import Tensor
 
 from lasgd.averaging.model.recovery import PersistenceTest
-from lasgd.ddp.checks.lockstep import Collator, Signs, Status
+from lasgd.ddp.checks.verdict import NOTHING, Verdict
+from lasgd.ddp.choice.decision import Event
+from lasgd.ddp.ranks.reports import Collator, Signs, Status
 from lasgd.system.devices import HostCopy, to_device
 from lasgd.system.torch_distributed import is_dtensor
 
@@ -26,6 +28,18 @@ WINDOW_STEPS = 2
 small data set, in which each rank's random share of the samples has a direction too."""
 EMPTY_WINDOWS = 5
 """The windows without evidence after which the next matrix is tried. Overflows cause a few."""
+ALIKE_WINDOWS = 16
+"""After unlike data, the gradients must be alike for this many windows."""
+
+OPPOSED = "the gradients of the ranks keep differing in the same direction"
+UNLIKE_DATA = (
+    "the ranks have unlike data, since their gradients differ even with equal weights. Shuffle the "
+    "data across the ranks to average"
+)
+NO_EVIDENCE = (
+    "the ranks have no dense gradient in common, so unlike data could not be detected. If the data "
+    "is shuffled across the ranks, set LASGD_DDP=averaging"
+)
 
 
 class GradientComparison:
@@ -40,6 +54,8 @@ class GradientComparison:
         """Whether no matrix is left that could be compared."""
         self.is_unlike = False
         """Whether the gradients keep differing in the same direction. It is equal on all ranks."""
+        self.is_finished = False
+        """Whether further comparisons would change nothing."""
         self.alike_windows = 0
         """The latest windows in a row that have given no evidence of unlike data."""
         self._candidates = {each: index for index, each in enumerate(parameters)}
@@ -52,10 +68,26 @@ class GradientComparison:
         self._collator = Collator[Signs](leaders)
         self._test = PersistenceTest()
 
-    def restart_test(self) -> None:
-        """Discards the evidence so far."""
+    def judge_averaged(self, is_forced: bool) -> Verdict:
+        """Returns whether averaging may go on, by the gradients that have been compared."""
+        if self.lacks_evidence:
+            self.is_finished = True
+            return NOTHING if is_forced else Verdict(Event.OBSTACLE, NO_EVIDENCE, is_lasting=True)
+        if not self.is_unlike:
+            return NOTHING
+        if is_forced:
+            self.is_finished = True
+            return Verdict(reason=f"the result may be worse than DDP's, because {OPPOSED}")
+        # The replicas may be the cause, if the loss spans all ranks. Safe steps will tell.
         self._test = PersistenceTest()
         self.is_unlike = False
+        return Verdict(Event.UNLIKE, OPPOSED)
+
+    def judge_safe(self, fallbacks: int) -> Verdict:
+        """Returns whether averaging may begin again, after it has ended so many times."""
+        if self.is_unlike:
+            return Verdict(reason=UNLIKE_DATA)
+        return Verdict(Event.ALIKE) if self.alike_windows >= ALIKE_WINDOWS * fallbacks else NOTHING
 
     def add_gradient(self, parameter: Tensor, gradient: Tensor | None) -> None:
         """Samples the whole `gradient` of a parameter, if that is the chosen one."""

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from lasgd.averaging.compression.stochastic import CODECS, bits_per_element
-from lasgd.ddp.checks.lockstep import IterationTimes
 from lasgd.ddp.choice.decision import MIN_SHARE, TRIAL_ITERATIONS, may_be_faster
+from lasgd.ddp.ranks.reports import IterationTimes
 from lasgd.errors import ConfigurationError
 from lasgd.system.user_input import read_variable
 

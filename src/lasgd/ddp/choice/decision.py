@@ -1,139 +1,19 @@
-"""Measures how long the steps wait, and from that chooses between the safe state and averaging.
+"""The table of legal moves between the safe states and averaging, and the times that cause them.
 
-An iteration is one pass or, if several wrappers take turns, their passes until each has had one.
-`IterationTimer` measures it on each rank. `Choice` has no I/O: all ranks feed it the same
-measurements at the same pass, so they all choose the same. docs/explanation/drop-in.md has the
-reasons.
+It has no I/O: all ranks feed it the same measurements at the same backward pass, so they all choose
+the same. docs/explanation/drop-in.md has the reasons.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
-from collections import defaultdict, deque
-from collections.abc import Collection, Iterator, Sequence
+from collections import deque
+from collections.abc import Collection, Sequence
 from enum import StrEnum, auto
 from statistics import fmean, pvariance
-from typing import Any, Literal
 
-import torch
-from torch.autograd import Variable
-
-from lasgd.ddp.checks.lockstep import IterationTimes, Kind, Overheads
+from lasgd.ddp.ranks.reports import IterationTimes
 from lasgd.errors import InternalError
-from lasgd.system.devices import Timestamp, has_streams, use_stream
-
-MAX_PASSES = 16
-"""An iteration ends after this many passes, even if a wrapper has had none."""
-
-
-class IterationTimer:
-    """Takes timestamps around the waits. On a GPU they are events, and nothing synchronizes."""
-
-    def __init__(self, device: torch.device):
-        self._device = device
-        self._previous = Timestamp(device)
-        self._marks: list[Timestamp] = []  # the beginnings and ends of the waits, alternately
-        self._overlapping: Timestamp | None = None  # the end of the latest such block
-        self._pending: deque[tuple[Timestamp, list[Timestamp], Kind]] = deque()
-        self._spans: deque[tuple[str, Timestamp, Timestamp]] = deque()  # of `spending`
-        self._spent_s: dict[str, float] = defaultdict(float)  # by the spans that are complete
-        self._backwards: set[int] = set()  # the calls that are being watched
-        self._wrappers: list[int] = []  # of the passes of the current iteration
-        self.wrapper_count = 1
-        """The number of wrappers in the previous iteration."""
-
-    @contextlib.contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Counts the block as waiting."""
-        self._mark()
-        yield
-        self._mark()
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether a wait has begun, and not ended yet."""
-        return len(self._marks) % 2 == 1
-
-    @contextlib.contextmanager
-    def spending(self, name: Literal["rounds_s", "pauses_s", "collectives_s"]) -> Iterator[None]:
-        """Adds the block to a field of `Overheads`."""
-        begin = Timestamp(self._device)
-        yield
-        self._spans.append((name, begin, Timestamp(self._device)))
-        self._add_spans()  # or a long evaluation would pile them up
-
-    def _add_spans(self) -> None:
-        while self._spans and self._spans[0][2].is_complete:
-            name, begin, end = self._spans.popleft()
-            self._spent_s[name] += begin.seconds_until(end)
-
-    @contextlib.contextmanager
-    def overlapping(self, training_stream: Any) -> Iterator[None]:
-        """Counts the block as waiting, unless a GPU overlaps it with further computation.
-
-        The block runs on another stream. Only the last of a series keeps `training_stream` waiting.
-        """
-        if has_streams(self._device) and self._marks[-1:] == [self._overlapping]:
-            del self._marks[-2:]
-        with use_stream(self._device, training_stream):
-            self._mark()
-        yield
-        self._mark()
-        self._overlapping = self._marks[-1]
-
-    def watch_backward(self) -> None:
-        """Counts the end of the current call of `backward` as waiting. Call it from a hook.
-
-        Autograd runs its callbacks in order, once all gradients have been computed. DDP waits for
-        its all-reduces in such a callback, which it queues after the first of ours.
-        """
-        engine: Any = Variable._execution_engine
-        # Reentrant checkpointing nests several calls.
-        if (backward := torch._C._current_graph_task_id()) not in self._backwards:
-            self._backwards.add(backward)
-            engine.queue_callback(self._mark)
-            engine.queue_callback(lambda: engine.queue_callback(self._mark))
-
-    def _mark(self) -> None:
-        self._marks.append(Timestamp(self._device))
-
-    def begins_iteration(self, wrapper_id: int) -> bool:
-        """Counts a pass of a wrapper, and returns whether it is the first of another iteration."""
-        count = len(set(self._wrappers))
-        is_complete = count >= self.wrapper_count or len(self._wrappers) >= MAX_PASSES
-        is_first = is_complete and wrapper_id in self._wrappers
-        if is_first:
-            self.wrapper_count = count
-            self._wrappers.clear()
-        self._wrappers.append(wrapper_id)
-        return is_first
-
-    def restart(self) -> None:
-        """Begins the first iteration of another training, which has other wrappers."""
-        self._previous = Timestamp(self._device)
-        self._marks = []
-        self._wrappers.clear()
-        self.wrapper_count = 1
-
-    def end_iteration(self, kind: Kind) -> list[IterationTimes]:
-        """Ends the previous iteration. Returns those that the device has completed since."""
-        if self._marks:
-            self._pending.append((self._previous, self._marks, kind))
-            self._previous = self._marks[-1]
-            self._marks = []
-            self._backwards.clear()
-        completed = []
-        self._add_spans()
-        while self._pending and self._pending[0][1][-1].is_complete:
-            previous, marks, kind = self._pending.popleft()
-            wait_s = sum(map(Timestamp.seconds_until, marks[::2], marks[1::2]))
-            duration_s = previous.seconds_until(marks[-1])
-            spent = Overheads(**{name: round(each, 5) for name, each in self._spent_s.items()})
-            self._spent_s.clear()
-            completed.append(IterationTimes(round(duration_s, 5), round(wait_s, 5), kind, spent))
-        return completed
-
 
 MIN_SHARE = 0.1
 """Averaging is tried if it would save this share of the time, which is about the statistical
@@ -148,8 +28,8 @@ FIRST_PASS_FACTOR = 6
 FIRST_PASS_S, and of FIRST_PASS_FACTOR forward passes, which no backward pass could hide."""
 
 
-class State(StrEnum):
-    """How the ranks synchronize."""
+class Phase(StrEnum):
+    """How far the choice has come. training/switch.py has the state of each phase."""
 
     SAFE = auto()  # exact or compressed (bits.py), while the waits are measured
     CHECKING = auto()  # whether the program can be averaged, within one pass
@@ -175,40 +55,40 @@ class Event(StrEnum):
 
 
 _WHILE_AVERAGING = {
-    Event.OBSTACLE: State.SAFE,
-    Event.NO_FASTER: State.SAFE,
-    Event.UNLIKE: State.UNLIKE_DATA,
-    Event.CHANGE: State.CHECKING,
-    Event.NEVER: State.FIXED,
+    Event.OBSTACLE: Phase.SAFE,
+    Event.NO_FASTER: Phase.SAFE,
+    Event.UNLIKE: Phase.UNLIKE_DATA,
+    Event.CHANGE: Phase.CHECKING,
+    Event.NEVER: Phase.FIXED,
 }
-_WHILE_SAFE = {Event.CHANGE: State.SAFE, Event.FIRST_PASS: State.SAFE, Event.NEVER: State.FIXED}
+_WHILE_SAFE = {Event.CHANGE: Phase.SAFE, Event.FIRST_PASS: Phase.SAFE, Event.NEVER: Phase.FIXED}
 TRANSITIONS = {
-    State.SAFE: _WHILE_SAFE | {Event.WAITS: State.CHECKING},
-    State.CHECKING: {
-        Event.SUITABLE: State.TRIAL,
-        Event.OBSTACLE: State.SAFE,
-        Event.CHANGE: State.CHECKING,
-        Event.FIRST_PASS: State.SAFE,
-        Event.NEVER: State.FIXED,
+    Phase.SAFE: _WHILE_SAFE | {Event.WAITS: Phase.CHECKING},
+    Phase.CHECKING: {
+        Event.SUITABLE: Phase.TRIAL,
+        Event.OBSTACLE: Phase.SAFE,
+        Event.CHANGE: Phase.CHECKING,
+        Event.FIRST_PASS: Phase.SAFE,
+        Event.NEVER: Phase.FIXED,
     },
-    State.TRIAL: _WHILE_AVERAGING | {Event.FASTER: State.AVERAGING},
-    State.AVERAGING: _WHILE_AVERAGING,
-    State.UNLIKE_DATA: _WHILE_SAFE | {Event.ALIKE: State.SAFE},
-    State.FIXED: {Event.CHANGE: State.SAFE, Event.NEVER: State.FIXED},
+    Phase.TRIAL: _WHILE_AVERAGING | {Event.FASTER: Phase.AVERAGING},
+    Phase.AVERAGING: _WHILE_AVERAGING,
+    Phase.UNLIKE_DATA: _WHILE_SAFE | {Event.ALIKE: Phase.SAFE},
+    Phase.FIXED: {Event.CHANGE: Phase.SAFE, Event.NEVER: Phase.FIXED},
 }
 
 
 class Choice:
-    """The state of a run, and the measurements that decide on its next event."""
+    """The phase of a run, and the measurements that decide on its next event."""
 
     def __init__(self) -> None:
-        self.state = State.SAFE
+        self.phase = Phase.SAFE
         self.fallbacks = 0
         """How often averaging has ended. Each time doubles the evidence that it needs to begin."""
         self.wait_s = 0.0
         """The part of an exact iteration that an averaged one does not wait."""
-        self._next_pause = 1
-        self._pause = 0  # the passes until the program may be checked again
+        self._next_delay = 1
+        self._delay = 0  # the passes until the program may be checked again
         self._measured_cost_s = 0.0  # of averaging, if a trial has failed
         self._cost_lifetime = 0  # the iterations for which that cost still counts
         self._evidence = 0.0  # as a share of the evidence that is needed
@@ -219,7 +99,7 @@ class Choice:
     @property
     def is_averaging(self) -> bool:
         """Whether the ranks take local steps."""
-        return self.state in (State.TRIAL, State.AVERAGING)
+        return self.phase in (Phase.TRIAL, Phase.AVERAGING)
 
     @property
     def is_waiting(self) -> bool:
@@ -231,31 +111,31 @@ class Choice:
         self._evidence = float(is_waiting)
         self._safe.clear()
 
-    def end_pause(self) -> None:
+    def end_delay(self) -> None:
         """Lets the program be checked at the next pass, because an obstacle may have gone."""
-        self._pause = 0
-        self._next_pause = 1
+        self._delay = 0
+        self._next_delay = 1
 
     def move(self, event: Event) -> None:
-        """Changes the state. Raises InternalError if the table does not allow the event."""
-        if event not in TRANSITIONS[self.state]:
-            raise InternalError(f"the DDP wrapper cannot handle {event} in the state {self.state}")
+        """Changes the phase. Raises InternalError if the table does not allow the event."""
+        if event not in TRANSITIONS[self.phase]:
+            raise InternalError(f"the DDP wrapper cannot handle {event} in the phase {self.phase}")
         was_averaging = self.is_averaging
         safe_wait_s = fmean(wait_s for _, wait_s in self._safe) if self._safe else self.wait_s
-        self.state = TRANSITIONS[self.state][event]
+        self.phase = TRANSITIONS[self.phase][event]
         if event is Event.CHANGE:  # an obstacle may have gone, and steps may take another time
-            self.end_pause()
+            self.end_delay()
             self._safe.clear()
         elif event is Event.FIRST_PASS:
             self._evidence = 0.0
             self._cost_lifetime = 0
         elif was_averaging and not self.is_averaging:
             self.fallbacks += 1
-            self._pause = 2**self.fallbacks
+            self._delay = 2**self.fallbacks
             self.restart_evidence()
         elif event is Event.OBSTACLE:
-            self._pause = self._next_pause
-            self._next_pause *= 2
+            self._delay = self._next_delay
+            self._next_delay *= 2
         if event is Event.NO_FASTER:
             self._measured_cost_s = safe_wait_s
             # The cause may go unnoticed, as when a data loader that was as slow has a warm cache.
@@ -277,7 +157,7 @@ class Choice:
             if self._cost_lifetime > 0:
                 cost_s = max(cost_s, self._measured_cost_s)
             self._add_safe(times, duration_s, cost_s)
-        elif times[0].kind == "averaged" and self.state is State.TRIAL:
+        elif times[0].kind == "averaged" and self.phase is Phase.TRIAL:
             self._averaged_s.append(duration_s)
 
     def _add_safe(self, times: Sequence[IterationTimes], duration_s: float, cost_s: float) -> None:
@@ -300,10 +180,10 @@ class Choice:
 
     def next_event(self, is_forced: bool) -> Event | None:
         """Counts a pass, and returns the event that follows from the measurements, if any."""
-        self._pause -= 1
-        if self.state is State.SAFE and self._pause <= 0 and (is_forced or self.is_waiting):
+        self._delay -= 1
+        if self.phase is Phase.SAFE and self._delay <= 0 and (is_forced or self.is_waiting):
             return Event.WAITS
-        if self.state is State.TRIAL and len(self._averaged_s) >= TRIAL_ITERATIONS:
+        if self.phase is Phase.TRIAL and len(self._averaged_s) >= TRIAL_ITERATIONS:
             safe_s = [duration_s for duration_s, _ in self._safe]
             is_faster = is_forced or may_be_faster(self._averaged_s, safe_s)
             return Event.FASTER if is_faster else Event.NO_FASTER

@@ -10,8 +10,8 @@ import math
 import statistics
 from collections.abc import Iterable
 
-from lasgd.ddp.checks.lockstep import MAX_LEAD
 from lasgd.ddp.choice.decision import MIN_SHARE
+from lasgd.ddp.ranks.reports import MAX_LEAD
 
 WINDOW_PASSES = 8
 RETRY_WINDOWS = 64

@@ -1,8 +1,7 @@
-"""Changes to PyTorch, other than the wrappers.
+"""Hooks into PyTorch, other than the wrappers. system/replacements.py declares their names.
 
-attributes      replaces an attribute of another library, if it exists
 program_calls   shows the program's collectives to handlers
-places          identifies the place of the program from which a call comes
+call_sites      identifies the call stack from which a call comes
 first_replica   makes torch.distributed.checkpoint save one replica
 agent_store     keeps a restart by torchrun from reading the keys of an earlier start
 """

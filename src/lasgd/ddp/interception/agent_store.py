@@ -25,9 +25,9 @@ from typing import Any
 
 import torch.distributed as dist
 
-from lasgd.ddp.interception.attributes import replace
 from lasgd.errors import PeerError
 from lasgd.system.output import report
+from lasgd.system.replacements import STORE_KEYS
 
 POLL_S = 0.02
 PATIENCE_S = 60.0
@@ -46,7 +46,7 @@ def separate_starts() -> None:
     may_restart = os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0"
     if uses_agent_store and may_restart:
         module = importlib.import_module("torch.distributed.rendezvous")
-        replace(module, "_create_c10d_store", _with_prefix)
+        STORE_KEYS.wrap(module, "_create_c10d_store", _with_prefix)
 
 
 def _with_prefix(original: Callable) -> Callable:

@@ -8,8 +8,8 @@ from typing import Any
 
 from wrapt import register_post_import_hook
 
-from lasgd.ddp.interception.attributes import replace
 from lasgd.errors import ConfigurationError
+from lasgd.system.replacements import CHECKPOINT_PLANS
 
 
 @functools.cache
@@ -26,11 +26,11 @@ def _prefer_lowest_rank(module: Any) -> None:
     kind = module.DefaultSavePlanner
     name = "dedup_save_to_lowest_rank"
     if name not in inspect.signature(kind).parameters:
-        replace(kind, "create_global_plan", lambda _: _refuse)
+        CHECKPOINT_PLANS.wrap(kind, "create_global_plan", lambda _: _refuse)
         return
     # A planner may exist already, or be pickled for another process, which reads its `__dict__`.
     always = property(lambda _: True, lambda planner, _: vars(planner).update({name: True}))
-    setattr(kind, name, always)
+    CHECKPOINT_PLANS.assign(kind, name, always)
 
 
 def _refuse(*_: Any) -> None:
@@ -50,4 +50,6 @@ def _pass_planner(module: Any) -> None:
 
         return execute_save
 
-    replace(getattr(module, "_ProcessBasedAsyncCheckpointExecutor", None), "execute_save", wrap)
+    CHECKPOINT_PLANS.wrap(
+        getattr(module, "_ProcessBasedAsyncCheckpointExecutor", None), "execute_save", wrap
+    )

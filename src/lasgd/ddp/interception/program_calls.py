@@ -15,13 +15,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-METHODS = (
-    *("allreduce", "allreduce_coalesced", "reduce", "broadcast", "barrier", "gather", "scatter"),
-    *("allgather", "allgather_coalesced", "all_gather_single", "_allgather_base"),
-    *("reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base"),
-    *("alltoall", "all_to_all_single", "alltoall_base"),
-)
-"""The collectives, by their names in any release. Point-to-point messages are no collectives."""
+from lasgd.system.replacements import COLLECTIVES
 
 
 @dataclass
@@ -38,23 +32,25 @@ class Call:
 
 
 Handler = Callable[[Call], None]
-_handlers: list[Handler] = []
 
 
-def add_handler(handler: Handler) -> None:
-    """Calls `handler` before each collective, on the backends of PyTorch and of lasgd."""
-    for kind in {dist.ProcessGroup, type(dist.group.WORLD)}:
-        for name in METHODS:
-            method = vars(kind).get(name)
-            if method is not None and not isinstance(method, _Observed):
-                setattr(kind, name, _Observed(kind, name, method))
-    _handlers.append(handler)
+class CollectiveHooks:
+    """Calls its `handlers` before each collective, on the backends of PyTorch and of lasgd.
 
+    Point-to-point messages are no collectives. A process has at most one until its `remove`.
+    """
 
-def remove_handler(handler: Handler) -> None:
-    """Reverts `add_handler`. It is safe to call this more than once."""
-    if handler in _handlers:
-        _handlers.remove(handler)
+    def __init__(self) -> None:
+        self.handlers: list[Handler] = []
+        for kind in {dist.ProcessGroup, type(dist.group.WORLD)}:
+            for name in vars(kind).keys() & COLLECTIVES.names["ProcessGroup"]:
+                observed = _Observed(kind, name, vars(kind)[name], self.handlers)
+                COLLECTIVES.assign(kind, name, observed)
+
+    def remove(self) -> None:
+        """Restores the methods of the process groups."""
+        self.handlers.clear()
+        COLLECTIVES.undo()
 
 
 class _Observed:
@@ -64,22 +60,30 @@ class _Observed:
     override, and the two would call each other without end.
     """
 
-    def __init__(self, kind: type, name: str, method: Any):
+    def __init__(self, kind: type, name: str, method: Any, handlers: list[Handler]):
+        self._handlers = handlers
         self._kind = kind
         self._name = name
         self._method = method
 
     def __get__(self, group: Any, kind: type | None = None) -> Any:
         method = self._method.__get__(group, kind)
-        if type(group) is not self._kind or not _handlers:
+        if type(group) is not self._kind or not self._handlers:
             return method
-        return functools.partial(_run, group, self._name, method)
+        return functools.partial(_run, self._handlers, group, self._name, method)
 
 
 @torch._disable_dynamo
-def _run(group: Any, name: str, method: Callable, *arguments: Any, **options: Any) -> Any:
+def _run(
+    handlers: list[Handler],
+    group: Any,
+    name: str,
+    method: Callable,
+    *arguments: Any,
+    **options: Any,
+) -> Any:
     call = Call(group, name, (*arguments, *options.values()))
-    for handler in _handlers:
+    for handler in handlers:
         handler(call)
     # The function that has called this method would wait in its next line.
     is_blocking = any(getattr(each, "asyncOp", None) is False for each in call.arguments[-1:])

@@ -7,7 +7,7 @@ ranks have moved on. A rank that looks late thus finds the mean that the first r
 A pause is named by its position, the number of passes before it. A rank's *sources* are the ranks
 whose means make up its model, and it is their *client*. Usually that is only the rank itself. A
 follower of a DDP node has its leader, and a rank of ZeRO-1 or ZeRO-2 all ranks of its machine.
-Any rank may pause alone, so the `Board` has a thread for these messages outside of the rounds:
+Any rank may pause alone, so the `Agreement` has a thread for these messages outside of the rounds:
 
     PAUSES   to all ranks    the sender waits for the mean of a position
     HOLDS    to clients      the sender keeps that mean until they and itself have moved on
@@ -60,7 +60,7 @@ class Extras(NamedTuple):
     """What a model has besides its averaged weights. The ranks that pause offer theirs."""
 
     statistics: bytes = b""  # see statistics.py
-    outlines: bytes = b""  # see outlines.py
+    bounds: bytes = b""  # see masks_and_bounds.py
 
 
 NO_EXTRAS = Extras()
@@ -79,7 +79,7 @@ _Message = tuple[_Kind, Count, list[int], Extras]
 """The number is a position, or the index of a piece. The list has the written slots."""
 
 
-class Board:
+class Agreement:
     """The state of the pauses, which the training thread, the communicator and a listener share."""
 
     def __init__(
@@ -328,7 +328,7 @@ class Board:
 
     @property
     def _first_source(self) -> int:
-        """The rank whose rounds this board follows."""
+        """The rank whose rounds this agreement follows."""
         return self._peers.rank if self._peers.rank in self._means else self.sources[0]
 
     def _report_passed(self) -> None:
@@ -351,8 +351,8 @@ class Board:
                 self._peers.messenger.send(name, self._peers.channel, "", payload)
 
 
-WANTED, REACHED, HAS_STATISTICS, OUTLINE_BYTES = range(OWNER_COLUMN, OWNER_COLUMN + 4)
-"""The columns of the header that carry `Board.read_status`."""
+WANTED, REACHED, HAS_STATISTICS, BOUNDS_BYTES = range(OWNER_COLUMN, OWNER_COLUMN + 4)
+"""The columns of the header that carry `Agreement.read_status`."""
 
 IDLE_S = 10.0
 IDLE_STEPS = 4
@@ -362,7 +362,7 @@ IDLE_STEPS = 4
 class PausingRunState(RunState):
     """Counts the rounds of a pause."""
 
-    __slots__ = ("_counted", "_target", "completed", "offering", "outlining")
+    __slots__ = ("_counted", "_target", "bounds_source", "completed", "offering")
 
     def __init__(self, *arguments: Any, **options: Any):
         super().__init__(*arguments, **options)
@@ -370,8 +370,8 @@ class PausingRunState(RunState):
         """The position whose cycle has ended with the latest round, or 0."""
         self.offering: list[int] = []
         """The members that have running statistics of that position."""
-        self.outlining: tuple[int, int] | None = None
-        """The first member that has outlines of that position, and their size."""
+        self.bounds_source: tuple[int, int] | None = None
+        """The first member that has bounds of that position, and their size."""
         self._target = 0
         self._counted = 0
 
@@ -395,8 +395,8 @@ class PausingRunState(RunState):
                 if row[WANTED] == target
             }
             self.offering = [member for member, row in rows.items() if row[HAS_STATISTICS] > 0]
-            sizes = ((member, int(row[OUTLINE_BYTES])) for member, row in rows.items())
-            self.outlining = next(((member, size) for member, size in sizes if size > 0), None)
+            sizes = ((member, int(row[BOUNDS_BYTES])) for member, row in rows.items())
+            self.bounds_source = next(((member, size) for member, size in sizes if size > 0), None)
 
     def _is_urgent(self, table: np.ndarray) -> bool:
         return bool(_find_reached(table))
@@ -412,12 +412,16 @@ class PausingRounds(Rounds):
     """Rounds that rest while the program evaluates or saves, or has finished."""
 
     def __init__(
-        self, averager: Averager, board: Board, statistics: RunningStatistics, link_share: LinkShare
+        self,
+        averager: Averager,
+        agreement: Agreement,
+        statistics: RunningStatistics,
+        link_share: LinkShare,
     ):
         super().__init__(averager.reducer, averager.run_state)
         assert isinstance(averager.run_state, PausingRunState)
         self._plan = averager.run_state
-        self._board = board
+        self._agreement = agreement
         self._statistics = statistics
         self._link_share = link_share
         self._status = 0, 0, NO_EXTRAS
@@ -425,27 +429,27 @@ class PausingRounds(Rounds):
     @property
     def is_urgent(self) -> bool:
         """Whether the program waits for the mean."""
-        return self._board.has_reached_pause
+        return self._agreement.has_reached_pause
 
     def wait_between_rounds(self) -> None:
         """Holds the mean of a pause, or blocks until the next step if the latest was long ago."""
         has_rested = bool(self._plan.completed)
         if has_rested:
             self._link_share.lift(False)
-            self._board.wait_holding(self._wait_held_mean())
+            self._agreement.wait_holding(self._wait_held_mean())
         idle_s = max(IDLE_S, IDLE_STEPS * self.replica.counters.step_s)
-        has_rested |= self._board.wait_needed((self.arrived_s or -math.inf) - idle_s)
+        has_rested |= self._agreement.wait_needed((self.arrived_s or -math.inf) - idle_s)
         if has_rested:
             self._due_s = None  # the rest is no part of the next round's duration
         # Before the snapshot, which then has all that a rank has handed over when it is ready.
-        self._status = self._board.read_status()
+        self._status = self._agreement.read_status()
         if self._status[0]:  # the mean stalls for as long as a write is undecided
             self.replica.writes.stop_waiting()
 
     def wait_mean(self, request: AllReduceMean) -> AllReduceResult:
         """Runs one round, with this rank's part in the pauses."""
-        wanted, reached, (statistics, outlines) = self._status
-        columns = wanted, reached, bool(statistics), len(outlines), *NO_OWNER_COLUMNS[4:]
+        wanted, reached, (statistics, bounds) = self._status
+        columns = wanted, reached, bool(statistics), len(bounds), *NO_OWNER_COLUMNS[4:]
         is_pausing = 0 < wanted <= reached
         self._link_share.lift(is_pausing)
         mean = self._wait_all_reduce(request, columns, self.timeout_s)
@@ -453,7 +457,7 @@ class PausingRounds(Rounds):
         return mean
 
     def _wait_held_mean(self) -> HeldMean:
-        extras = Extras(self._wait_statistics(), self._wait_outlines())
+        extras = Extras(self._wait_statistics(), self._wait_bounds())
         pending = self.replica.writes.find_pending()
         slots = self.replica.layout.slots
         written = [index for index, slot in enumerate(slots) if slot.name in pending]
@@ -468,15 +472,15 @@ class PausingRounds(Rounds):
         share = self._statistics.share(own, len(offering), rank == offering[0])
         return self._wait_sum(share).numpy().tobytes()
 
-    def _wait_outlines(self) -> bytes:
-        if self._plan.outlining is None:
+    def _wait_bounds(self) -> bytes:
+        if self._plan.bounds_source is None:
             return b""
-        source, size = self._plan.outlining
+        source, size = self._plan.bounds_source
         # At most one bit per element, and a short head per tensor.
         layout = self.replica.layout
         is_possible = size <= layout.size // 8 + 64 * len(layout.slots)
-        require(is_possible, f"rank {source}", "its header", "its outlines are too large")
-        own = self._status[2].outlines if self.reducer.group.rank == source else b""
+        require(is_possible, f"rank {source}", "its header", "its bounds are too large")
+        own = self._status[2].bounds if self.reducer.group.rank == source else b""
         # The rounds sum floats, of which float64 holds four bytes exactly.
         words = np.frombuffer(own.ljust(size + -size % 4, b"\0"), np.uint32)
         total = self._wait_sum(torch.from_numpy(words.astype(np.float64)))

@@ -11,7 +11,7 @@ import operator
 import time
 from collections.abc import Callable, Mapping, Sequence
 from itertools import starmap
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -20,17 +20,17 @@ from torch.nn.utils import prune
 from lasgd.averaging.averager import Averager
 from lasgd.averaging.model import pause
 from lasgd.averaging.model.write_detector import WriteDetector
-from lasgd.averaging.optimizer.override import has_known_step
+from lasgd.averaging.optimizer.inspection import has_known_step
 from lasgd.averaging.tensors.flat_layout import FlatLayout, TensorSlot
-from lasgd.ddp.checks.lockstep import Lockstep
-from lasgd.ddp.checks.optimizers import OptimizerWatch
 from lasgd.ddp.checks.unaveraged import Samples
-from lasgd.ddp.pauses.agreement import Board, Extras, HeldMean, PausingRounds
+from lasgd.ddp.pauses.agreement import Agreement, Extras, HeldMean, PausingRounds
 from lasgd.ddp.pauses.constraints import Constraints
-from lasgd.ddp.pauses.looks import Looks, Moment
-from lasgd.ddp.pauses.outlines import Outlines, read_outlines
+from lasgd.ddp.pauses.frequency import Moment
+from lasgd.ddp.pauses.masks_and_bounds import MasksAndBounds, read_bounds
+from lasgd.ddp.pauses.model_reads import ModelReads
 from lasgd.ddp.pauses.statistics import RunningStatistics
-from lasgd.ddp.ranks.cluster import Cluster
+from lasgd.ddp.program.context import RunContext
+from lasgd.ddp.program.wrapped_models import WrappedModel
 from lasgd.ddp.ranks.link_share import LinkShare
 from lasgd.errors import PeerError
 from lasgd.system.devices import is_capturing
@@ -42,51 +42,28 @@ FROZEN_ELEMENTS = 61
 """So many elements of each frozen tensor are kept from every step, to notice a write."""
 
 
-class WrappedModel(Protocol):
-    """What a pause needs of a `Reduction`."""
-
-    coordinator: Any
-    grid: Any
-
-    def find_root(self) -> nn.Module:
-        """Returns the model."""
-        ...
-
-    def find_copies(self) -> dict[Tensor, dict[int, Tensor]]:
-        """Returns where the model keeps the values of the ranks' `parameters`."""
-        ...
-
-    def find_model_weights(self) -> list[Tensor]:
-        """Returns the same memory as the model's own tensors."""
-        ...
-
-    def renew_gathered(self) -> None:
-        """Replaces what was gathered from the shards."""
-
-
 class Pauses:
     """Gives the models of one averaging their mean, on the training thread."""
 
     def __init__(
         self,
-        cluster: Cluster,
-        lockstep: Lockstep,
-        watch: OptimizerWatch,
-        reductions: Sequence[WrappedModel],
+        run: RunContext,
+        models: Sequence[WrappedModel],
         averager: Averager,
         layout: FlatLayout,
         frozen: Sequence[Tensor],
         link_share: LinkShare,
     ):
         """`layout` has the averaged tensors, which a follower's `averager` does not know."""
+        cluster = run.cluster
+        self._run = run
         self._rank = cluster.rank
-        self._lockstep = lockstep
-        self._watch = watch
-        self._reductions = reductions
-        self._coordinator = reductions[0].coordinator
+        self._lockstep = run.lockstep
+        self._watch = run.optimizers
+        self._models = models
         self._averager = averager
         self._layout = layout
-        self._node = next(node for node in cluster.nodes if cluster.rank in node)
+        self._node = cluster.own_node
         self._reported: set[str] = set()
         self._is_ending = False
         self._has_mean = False  # from a pause until the next step
@@ -94,29 +71,29 @@ class Pauses:
         self._pieces = layout.cut(math.ceil(layout.size / PIECE_ELEMENTS))
         copies = self._find_copies()
         sources = sorted({rank for each in copies.values() for rank in each}) or [self._rank]
-        is_leader = averager.is_member and not reductions[0].grid
+        is_leader = averager.is_member and not models[0].grid
         clients = self._node if is_leader or len(sources) > 1 else []
-        self.board = Board(cluster.new_channel(), averager, self._pieces, sources, clients)
+        self.agreement = Agreement(cluster.new_channel(), averager, self._pieces, sources, clients)
         # It finds the program's writes to weights that are not the averaged tensors themselves.
         self._copies = self._watch_copies() if copies else None
         self.constraints = Constraints(layout)
         self._frozen = frozen
         self._frozen_samples = Samples(frozen, FROZEN_ELEMENTS)
 
-        models = [each.find_root() for each in reductions]
-        self._statistics = RunningStatistics(models)
-        rounds = PausingRounds(averager, self.board, self._statistics, link_share)
+        roots = [each.find_root() for each in models]
+        self._statistics = RunningStatistics(roots)
+        rounds = PausingRounds(averager, self.agreement, self._statistics, link_share)
         averager.communicator.use(rounds)
-        self._first_steps = list(map(watch.count_steps, averager.optimizers))
+        self._first_steps = list(map(self._watch.count_steps, averager.optimizers))
         self._taken_at = self._refreshed_at = self.now
-        self._looks = Looks(models, self, self._coordinator.thread)
+        self.reads = ModelReads(roots, self, run.thread)
 
     @property
     def now(self) -> Moment:
         """How far the training has come."""
         steps = map(self._watch.count_steps, self._averager.optimizers)
         return Moment(
-            self.board.position,
+            self.agreement.position,
             tuple(starmap(operator.sub, zip(steps, self._first_steps, strict=True))),
         )
 
@@ -129,13 +106,13 @@ class Pauses:
         """Returns for each averaged tensor where the model keeps the mean of each source."""
         if not self._averager.is_member:
             return {slot.tensor(): {self._node[0]: slot.values()} for slot in self._layout.slots}
-        return {key: each for one in self._reductions for key, each in one.find_copies().items()}
+        return {key: each for one in self._models for key, each in one.find_copies().items()}
 
     def _watch_copies(self) -> WriteDetector:
         if not self._averager.is_member:
             return WriteDetector(self._layout)
         holder: Any = nn.Module()
-        tensors = (each for one in self._reductions for each in one.find_model_weights())
+        tensors = (each for one in self._models for each in one.find_model_weights())
         holder._parameters.update({str(index): each for index, each in enumerate(tensors)})
         return WriteDetector(FlatLayout(holder))
 
@@ -155,12 +132,12 @@ class Pauses:
 
     def close(self) -> None:
         """Stops watching the program and answering the other ranks."""
-        self._looks.close()
-        self.board.close()
+        self.reads.close()
+        self.agreement.close()
 
     def defer(self, action: Callable[[], None]) -> None:
         """Makes the training thread call `action` before it uses a module. Thread-safe."""
-        self._looks.defer(action)
+        self.reads.defer(action)
 
     def report_other_thread(self) -> None:
         """Says that a look has got no pause, since it may run beside a step. Thread-safe."""
@@ -187,34 +164,34 @@ class Pauses:
         if self._taken_at != now and self._wait_taken():
             self._taken_at = now
             self._has_mean = True
-            self._coordinator.monitor.totals.pauses += 1
+            self._run.monitor.add_pause()
         if self._refreshed_at != now and (is_shared or len(self._node) == 1):
             self._refreshed_at = now
-            for reduction in self._reductions:
-                reduction.renew_gathered()
+            for model in self._models:
+                model.renew_gathered()
 
     def wait_last_mean(self) -> bool:
         """Pauses before averaging ends, and returns whether that is possible now.
 
         Afterwards, the other ranks can take the mean without this one.
         """
-        if not self._looks.watches(None) or not self.is_possible:
+        if not self.reads.watches(None) or not self.is_possible:
             return not self._averager.has_started
-        self._looks.is_inside = True
+        self.reads.is_inside = True
         try:
             self._is_ending = True
             self.wait_mean(is_shared=False)
             if self._wait_held(hands_over=False):
-                self.board.serve_late_clients()
+                self.agreement.serve_late_clients()
         finally:
-            self._looks.is_inside = False
+            self.reads.is_inside = False
         return True
 
     @torch.inference_mode(False)
     @torch.no_grad()
     def _wait_taken(self) -> bool:
         averager = self._averager
-        if self.board.is_outdated:
+        if self.agreement.is_outdated:
             self._report("its optimizer has stepped without a backward pass through the wrapper")
             return False
         # A merged adapter is subtracted later, and must then have the values that were added.
@@ -230,13 +207,13 @@ class Pauses:
         # A backward pass that is still to come must not be rejected.
         tensors = tuple(slot.tensor() for slot in self._layout.slots)
         unnoticed = torch.autograd._unsafe_preserve_version_counter(tensors)
-        timer = self._coordinator.timer
+        timer = self._run.timer
         with timer.waiting(), timer.spending("pauses_s"), unnoticed:
             # Without a step since the latest pause, a hand-over would add only outer momentum to
             # the mean, which the program expects to find unchanged.
             has_stepped = self.now.steps != self._taken_at.steps
             hands_over = averager.is_member and has_stepped and not written
-            means = self._wait_held(hands_over, self._read_outlines(written))
+            means = self._wait_held(hands_over, self._read_bounds(written))
             if not means:
                 return False
             with averager.pause():
@@ -246,9 +223,9 @@ class Pauses:
             self.constraints.accept()
             for tensor, values in kept:
                 tensor.copy_(values)
-            for reduction in self._reductions:
-                if not reduction.grid:
-                    _renew_pruned(reduction.find_root())
+            for model in self._models:
+                if not model.grid:
+                    _renew_pruned(model.find_root())
         return has_mean
 
     def _find_written(self) -> list[TensorSlot] | None:
@@ -274,24 +251,24 @@ class Pauses:
             written += changed
         return written
 
-    def _read_outlines(self, written: Sequence[TensorSlot]) -> bytes:
+    def _read_bounds(self, written: Sequence[TensorSlot]) -> bytes:
         # ZeRO's model has weights of its own, which keep the program's writes.
         if self._averager.is_member and self._copies:
             return b""
         # An unknown optimizer may apply a constraint within its step, which is no write.
         are_known = all(map(has_known_step, self._averager.optimizers))
         names = self.constraints.names if are_known else self._layout.slot_names
-        return read_outlines(self._layout, set(names).difference(slot.name for slot in written))
+        return read_bounds(self._layout, set(names).difference(slot.name for slot in written))
 
-    def _wait_held(self, hands_over: bool, outlines: bytes = b"") -> dict[int, HeldMean]:
+    def _wait_held(self, hands_over: bool, bounds: bytes = b"") -> dict[int, HeldMean]:
         """Waits until all sources hold the mean of this position. Empty if they never will."""
         deadline_s = time.perf_counter() + self._lockstep.wait_timeout_s
         self._lockstep.has_paused = True
         if hands_over:
             self._hand_over()
-        self.board.announce(Extras(self._statistics.read(), outlines))
-        while (means := self.board.wait_means()) is None:
-            problem = self._lockstep.failure or self.board.failure
+        self.agreement.announce(Extras(self._statistics.read(), bounds))
+        while (means := self.agreement.wait_means()) is None:
+            problem = self._lockstep.failure or self.agreement.failure
             if self._lockstep.is_awaited:
                 problem = "another rank waits in a collective at an earlier step"
             elif time.perf_counter() > deadline_s:
@@ -310,18 +287,18 @@ class Pauses:
     def _wait_written(self, means: Mapping[int, HeldMean], written: Sequence[TensorSlot]) -> bool:
         """Writes the sources' means to the model, its copies and its statistics."""
         averager = self._averager
-        first = means[self.board.sources[0]]
+        first = means[self.agreement.sources[0]]
         self._statistics.write(first.extras.statistics)
         copies = self._find_copies()
         try:
-            outlines = Outlines(self._layout, first.extras.outlines, skipped=first.written)
+            bounds = MasksAndBounds(self._layout, first.extras.bounds, skipped=first.written)
             if averager.is_member:
                 overwritten = {slot.tensor() for slot in written}
-                pause.take_mean(averager.replica, overwritten, outlines.apply)
+                pause.take_mean(averager.replica, overwritten, bounds.apply)
             for source, mean in means.items() if copies else ():
                 self._wait_source(source, mean, copies)
             for piece in () if averager.is_member else self._pieces:
-                outlines.apply(piece)
+                bounds.apply(piece)
         except PeerError as error:
             self._report(str(error))
             return False
@@ -342,7 +319,7 @@ class Pauses:
             return
         for index, piece in enumerate(self._pieces):
             timeout_s = self._lockstep.wait_timeout_s
-            values = self.board.wait_piece(source, index, layout.dtype, timeout_s)
+            values = self.agreement.wait_piece(source, index, layout.dtype, timeout_s)
             for rows in piece.rows:
                 if rows.slot in targets:
                     part = values[rows.begin - piece.begin : rows.end - piece.begin]

@@ -70,6 +70,7 @@ class Cluster:
         """The groups of ranks that all-reduce their gradients. A node's first rank leads it."""
         if self.is_one_machine:  # so that averaging can be tried on a single machine
             self.nodes = [[rank] for rank in range(self.peers.world_size)]
+        self.own_node = next(node for node in self.nodes if self.rank in node)
         self.leaders = [node[0] for node in self.nodes]
         self.node_group: Any = None
         """The process group of this rank's node, after `wait_node_group`."""

@@ -6,14 +6,13 @@ import math
 import statistics
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
 
 import numpy as np
 
 from lasgd.averaging.averager import Averager
-from lasgd.ddp.checks.lockstep import IterationTimes, Overheads
+from lasgd.ddp.ranks.reports import IterationTimes, Overheads
 from lasgd.errors import format_count
 from lasgd.system.output import format_duration, report
 
@@ -105,29 +104,17 @@ class TimeAccount:
         return {"computing": max(0.0, 1 - sum(shares.values()))} | shares, int(blocked_s.argmin())
 
 
-class SafeSteps(Protocol):
-    """The steps that are not averaged."""
-
-    @property
-    def wire_bits(self) -> float:
-        """The size of a compressed element, or 0 while the gradients are exact."""
-        ...
-
-    @property
-    def bytes_sent(self) -> int:
-        """The compressed gradients that this rank has sent."""
-        ...
-
-
 class Monitor:
     """The training thread adds events, and any thread may call `stats`."""
 
-    def __init__(self, nodes: Sequence[Sequence[int]], is_speaker: bool, safe: SafeSteps):
+    def __init__(self, nodes: Sequence[Sequence[int]], is_speaker: bool):
         """Only a process that `is_speaker` prints."""
         self.totals = DdpStats()
         self.account = TimeAccount(len(nodes))
         self.averager: Averager | None = None
-        self._safe = safe
+        self.gradient_bits = 0.0
+        """The size of an element of a compressed gradient, or 0."""
+        self.count_gradient_bytes: Callable[[], int] = lambda: 0
         self.is_sharded = False
         """Whether lasgd has sharded a model within each machine."""
         self.notes: list[str] = []
@@ -137,6 +124,7 @@ class Monitor:
         self._begin_s = self._reported_s = 0.0
         self._recent_s: deque[float] = deque(maxlen=RECENT_STEPS + 1)
         self._iterations = self._averaged_iterations = 0
+        self._earlier_saved_s = 0.0  # before the latest trial of averaging
         self._wait_s = 0.0  # the mean wait of DDP in the iterations that were averaged
         self._ranks = [{"rank": node[0], "computed_s": 0.0, "waited_s": 0.0} for node in nodes]
         self._squares = [0.0] * len(nodes)  # of each node's excess over the others per iteration
@@ -149,7 +137,7 @@ class Monitor:
     @property
     def safe_state(self) -> str:
         """The name of the training while it is not averaged."""
-        if bits := self._safe.wire_bits:
+        if bits := self.gradient_bits:
             return f"{self.baseline} with gradients of {bits:.2g} bits"
         return f"exact {self.baseline}"
 
@@ -162,6 +150,11 @@ class Monitor:
         if self._is_speaker and [message] != self.notes[-1:]:
             self.notes.append(message)
             report(message)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the program has made a forward pass with gradients."""
+        return bool(self._recent_s)
 
     def start_clock(self) -> None:
         """Marks the first forward pass."""
@@ -180,6 +173,30 @@ class Monitor:
             self._ranks[index]["waited_s"] += times[index].wait_s
             self._squares[index] += (own_s - (total_s - own_s) / (len(times) - 1)) ** 2
 
+    def begin_averaging(self, averager: Averager, has_scaler: bool) -> None:
+        """Takes the statistics from `averager`, until `end_averaging`."""
+        self.averager = averager
+        self.account.has_scaler = has_scaler
+        self._earlier_saved_s = self.totals.saved_s
+
+    def end_averaging(self) -> None:
+        """Keeps the bytes that the averager has sent."""
+        averager, self.averager = self.averager, None
+        if averager:
+            self.totals.sent_bytes += averager.group.bytes_sent
+
+    def drop_trial_saving(self) -> None:
+        """Notes that the latest averaging has saved nothing."""
+        self.totals.saved_s = self._earlier_saved_s
+
+    def add_wait(self, wait_s: float) -> None:
+        """Adds a time for which this rank has waited."""
+        self.totals.waited_s += wait_s
+
+    def add_pause(self) -> None:
+        """Counts a pause in which the model has got the mean."""
+        self.totals.pauses += 1
+
     def add_saving(self, wait_s: float, cost_s: float) -> None:
         """Counts an iteration that has cost `cost_s` in place of DDP's `wait_s`."""
         self._averaged_iterations += 1
@@ -193,7 +210,7 @@ class Monitor:
         totals = self.totals
         totals.steps += 1
         totals.averaged_steps += self.averager is not None
-        totals.compressed_steps += bool(self._safe.wire_bits)
+        totals.compressed_steps += bool(self.gradient_bits)
         totals.elapsed_s = now_s - self._begin_s
         totals.step_s = (now_s - self._recent_s[0]) / (len(self._recent_s) - 1)
         if self._is_speaker and now_s - self._reported_s > REPORT_INTERVAL_S:
@@ -206,8 +223,8 @@ class Monitor:
         """Returns the current statistics, without communicating or synchronizing."""
         stats = replace(self.totals, ranks=self._ranks)
         state = self.safe_state
-        stats.sent_bytes += self._safe.bytes_sent
-        stats.wire_bits = self._safe.wire_bits or stats.wire_bits
+        stats.sent_bytes += self.count_gradient_bytes()
+        stats.wire_bits = self.gradient_bits or stats.wire_bits
         if averager := self.averager:
             stats.is_averaging = 1
             own = averager.stats()

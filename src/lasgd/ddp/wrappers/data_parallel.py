@@ -21,7 +21,7 @@ from lasgd.errors import ConfigurationError
 from lasgd.system.output import report
 
 if TYPE_CHECKING:
-    from lasgd.ddp.wrappers.gradient_hooks import DdpReduction
+    from lasgd.ddp.wrappers.gradient_hooks import DdpModel
 
 EXACT_ARGUMENTS = (
     "delay_all_reduce_named_params",
@@ -60,7 +60,7 @@ class DistributedDataParallel(_Base):
             `backward()` may raise this error too.
     """
 
-    _reduction: DdpReduction | None = None
+    _wrapped: DdpModel | None = None
 
     def __init__(
         self,
@@ -91,11 +91,11 @@ class DistributedDataParallel(_Base):
 
         # DDP's own initial broadcast would also send weights that are already equal.
         TorchDDP.__init__(self, **{**arguments, "init_sync": False})
-        self._reduction = wait_registered(self, chosen, arguments)
+        self._wrapped = wait_registered(self, chosen, arguments)
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Runs the module, as PyTorch's class does."""
-        if self._reduction is None:
+        if self._wrapped is None:
             return super().forward(*inputs, **kwargs)
         own_group = self.process_group
         self._prepare_forward()
@@ -106,9 +106,9 @@ class DistributedDataParallel(_Base):
 
     @torch._disable_dynamo  # unlike torch.compiler.disable, it does not import the compiler yet
     def _prepare_forward(self) -> None:
-        assert self._reduction is not None
+        assert self._wrapped is not None
         # DDP broadcasts its buffers in this group.
-        self.process_group = self._reduction.begin_forward()
+        self.process_group = self._wrapped.begin_forward()
 
     def join_hook(self, **kwargs: Any) -> Any:
         """Supports uneven inputs as PyTorch's class does. Steps within a join are not averaged."""
@@ -118,21 +118,21 @@ class DistributedDataParallel(_Base):
         return super().join_hook(**kwargs)
 
     def _match_all_reduce_for_bwd_pass(self) -> None:
-        if self._reduction is not None:
-            self._reduction.wait_joined_pass()
+        if self._wrapped is not None:
+            self._wrapped.wait_joined_pass()
         super()._match_all_reduce_for_bwd_pass()
 
     def register_comm_hook(self, state: object, hook: Callable) -> None:
         """Registers a communication hook as PyTorch's class does. The run then uses exact DDP."""
-        if self._reduction is None or not self._reduction.has_hook:
+        if self._wrapped is None or not self._wrapped.has_hook:
             super().register_comm_hook(state, hook)
         else:  # a reducer takes only one hook, and has lasgd's
             self._check_comm_hook(hook)
-            self._reduction.wait_hook_replaced(functools.partial(hook, state))
+            self._wrapped.wait_hook_replaced(functools.partial(hook, state))
 
     def __getstate__(self) -> Any:
         # A copy, such as a moving average, is a plain DDP wrapper.
-        return {**super().__getstate__(), "_reduction": None}
+        return {**super().__getstate__(), "_wrapped": None}
 
 
 def _reason_for_plain_ddp(mode: str, arguments: dict[str, Any]) -> str:

@@ -14,18 +14,18 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp._fully_shard import fully_shard as torch_fully_shard
 
-from lasgd.ddp.choice.equalizing import wait_mean
-from lasgd.ddp.interception.attributes import replace
-from lasgd.ddp.pauses import looks
+from lasgd.ddp.pauses.model_reads import Access
+from lasgd.ddp.states.equalizing import wait_mean
 from lasgd.ddp.wrappers import meshes, named_meshes
 from lasgd.ddp.wrappers.fsdp_compression import CompressedShards
 from lasgd.ddp.wrappers.modes import report_unchanged
-from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
+from lasgd.ddp.wrappers.shard_grid import ShardGrid
+from lasgd.ddp.wrappers.shards import ShardedModel, current_grid, wait_grid, wait_read
+from lasgd.ddp.wrappers.this_process import PROCESS
 from lasgd.system import devices
+from lasgd.system.replacements import FSDP_MODULES
 from lasgd.system.threads import is_in_backward
 from lasgd.system.torch_distributed import is_dtensor
-
-_obstacle = ""
 
 
 def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) -> Any:
@@ -71,18 +71,18 @@ def fully_shard(module: Any, *, mesh: DeviceMesh | None = None, **options: Any) 
 vars(fully_shard).update(state=vars(torch_fully_shard)["state"])
 
 
-def _wait_grid(modules: Sequence[Any], mesh: DeviceMesh, options: Any) -> Grid | None:
+def _wait_grid(modules: Sequence[Any], mesh: DeviceMesh, options: Any) -> ShardGrid | None:
     """Returns the grid, or None once any call has shown another kind of parallelism."""
-    global _obstacle
-    _obstacle = _obstacle or _find_other_parallelism(modules, mesh, options)
-    if not _obstacle:
+    reason = PROCESS.other_parallelism or _find_other_parallelism(modules, mesh, options)
+    PROCESS.other_parallelism = reason
+    if not reason:
         return wait_grid(_device_of(mesh), mesh.size(-1))
     if grid := current_grid():
-        grid.coordinator.monitor.say(
-            f"the remaining modules keep the program's mesh, because {_obstacle}. Set "
+        grid.run.monitor.say(
+            f"the remaining modules keep the program's mesh, because {reason}. Set "
             "LASGD_DDP=off to keep it for all"
         )
-    return report_unchanged(_obstacle)
+    return report_unchanged(reason)
 
 
 def _device_of(mesh: DeviceMesh) -> torch.device:
@@ -121,7 +121,7 @@ class _ShardedModule:
     The outermost call is the root, which reports the passes of the whole model.
     """
 
-    def __init__(self, modules: Sequence[Any], grid: Grid):
+    def __init__(self, modules: Sequence[Any], grid: ShardGrid):
         self._modules: nn.Module = modules[0] if len(modules) == 1 else nn.ModuleList(modules)
         self._grid = grid
         self._state = modules[0]._get_fsdp_state()
@@ -130,17 +130,19 @@ class _ShardedModule:
         self._set_hook = modules[0].set_all_reduce_hook
         self._set_hook(self._reduce)
         # A method of `register_fsdp_forward_method` runs no hooks, but looks this one up.
-        replace(self._state, "_pre_forward", lambda own: functools.partial(self._begin_method, own))
+        FSDP_MODULES.wrap(
+            self._state, "_pre_forward", lambda own: functools.partial(self._begin_method, own)
+        )
         for module in modules:
             vars(module)["_lasgd_hooks"] = self  # a compiled module would forward an assignment
             module.register_forward_pre_hook(self._before_forward, prepend=True)
             module.register_load_state_dict_post_hook(self._after_load)
             module.register_load_state_dict_pre_hook(self._before_load)
-            replace(module, "set_all_reduce_hook", lambda _: self._set_program_hook)
-            replace(module, "unshard", lambda own: functools.partial(self._unshard, own))
+            FSDP_MODULES.wrap(module, "set_all_reduce_hook", lambda _: self._set_program_hook)
+            FSDP_MODULES.wrap(module, "unshard", lambda own: functools.partial(self._unshard, own))
             # PyTorch has renamed this method.
             for name in ("set_gradient_divide_factor", "set_reduce_scatter_divide_factor"):
-                replace(module, name, lambda _: self._set_divide_factor)
+                FSDP_MODULES.wrap(module, name, lambda _: self._set_divide_factor)
 
         # Only the root uses the remaining attributes.
         found = (vars(module).get("_lasgd_hooks") for module in self._modules.modules())
@@ -148,7 +150,7 @@ class _ShardedModule:
         for part in self._parts:
             part.root = self
         self.root = self
-        self._reduction: ShardReduction | None = None
+        self._wrapped: ShardedModel | None = None
         self._compressed = CompressedShards()
         self._has_run = False
         self._forward_s = 0.0
@@ -161,7 +163,7 @@ class _ShardedModule:
 
     @torch._disable_dynamo
     def _unshard(self, original: Any, *args: Any, **kwargs: Any) -> Any:
-        looks.wait_look(None, looks.Look.SHARED)
+        wait_read(Access.SHARED)
         return original(*args, **kwargs)
 
     def _set_divide_factor(self, factor: float) -> None:
@@ -178,8 +180,8 @@ class _ShardedModule:
     def _after_load(self, *_: Any) -> None:
         # The averager notices a write to its own tensors, and takes the first machine's values.
         if self.root is self:
-            background = self._grid.coordinator.background
-            self._wait_first_machine(skipped=self.read_drifting() if background else ())
+            is_averaging = self._grid.run.optimizers.is_averaging
+            self._wait_first_machine(skipped=self.read_drifting() if is_averaging else ())
 
     def _wait_first_machine(self, skipped: Container[Tensor] = ()) -> None:
         """Gives the model the first machine's weights, since only rank 0 may have loaded them."""
@@ -196,7 +198,7 @@ class _ShardedModule:
 
     def read_drifting(self) -> set[Tensor]:
         """Returns the shards in which the replicas may differ."""
-        return self._reduction.read_drifting() if self._reduction else set()
+        return self._wrapped.read_drifting() if self._wrapped else set()
 
     def _read_entries(self) -> list[Any]:
         return [entry for part in self._parts for entry in _read_parameters(part._state)]
@@ -217,8 +219,7 @@ class _ShardedModule:
 
     @torch._disable_dynamo
     def _begin_method(self, original: Callable, module: nn.Module, *arguments: Any) -> Any:
-        look = looks.Look.GRADIENTS if torch.is_grad_enabled() else looks.Look.SHARED
-        looks.wait_look(module, look)
+        wait_read(Access.GRADIENTS if torch.is_grad_enabled() else Access.SHARED, module)
         self._before_forward()
         return original(module, *arguments)
 
@@ -234,10 +235,10 @@ class _ShardedModule:
         if devices.has_streams(grid.device):
             self._stream = devices.current_stream(grid.device)
         self._forward_s = self._forward_s or time.perf_counter()
-        if reduction := self._reduction:
-            reduction.begin_forward()
-            if reduction.wait_equalized():
-                self._wait_mean_gradients(reduction.parameters)
+        if wrapped := self._wrapped:
+            wrapped.begin_forward()
+            if wrapped.wait_equalized():
+                self._wait_mean_gradients(wrapped.parameters)
 
     def _wait_mean_gradients(self, shards: Sequence[Tensor]) -> None:
         """Averages the gradients that the machines have accumulated on their own so far."""
@@ -245,38 +246,38 @@ class _ShardedModule:
             gradient = torch.zeros_like(shard) if shard.grad is None else shard.grad
             wait_mean([gradient], self._grid)
 
-    def _wait_pass(self) -> ShardReduction:
+    def _wait_pass(self) -> ShardedModel:
         """Reports a pass at the first gradient after a forward pass."""
-        reduction = self._reduction
-        if reduction and not reduction.expects_pass:
-            return reduction
+        wrapped = self._wrapped
+        if wrapped and not wrapped.expects_pass:
+            return wrapped
         # During a backward pass, the modules hold the gathered parameters instead of the shards.
         entries = self._read_entries()
-        known = set(reduction.parameters if reduction else ())
+        known = set(wrapped.parameters if wrapped else ())
         trained = [e for e in entries if e.sharded_param.requires_grad or e.sharded_param in known]
         # The program may unfreeze parameters, or replace them, as a load with `assign` does.
-        if reduction is None or not known.issuperset(entry.sharded_param for entry in trained):
-            reduction = self._reduction = self._wait_registered(trained)
-        reduction.has_program_hook = any(part._program_hook for part in self._parts)
-        reduction.wait_pass()
-        return reduction
+        if wrapped is None or not known.issuperset(entry.sharded_param for entry in trained):
+            wrapped = self._wrapped = self._wait_registered(trained)
+        wrapped.has_program_hook = any(part._program_hook for part in self._parts)
+        wrapped.wait_pass()
+        return wrapped
 
-    def _wait_registered(self, entries: Sequence[Any]) -> ShardReduction:
+    def _wait_registered(self, entries: Sequence[Any]) -> ShardedModel:
         shards = [entry.sharded_param for entry in entries]
-        reduction = ShardReduction(self._grid, self, self._modules, shards)
-        reduction.adapter = weakref.ref(self)
+        wrapped = ShardedModel(self._grid, self, self._modules, shards)
+        wrapped.adapter = weakref.ref(self)
         trained = set(shards)
-        reduction.frozen = [each for each in self.read_shards() if each not in trained]
-        reduction.first_forward_s = self._forward_s
-        if self._reduction:
-            self._reduction.remove_hooks()
-            reduction.has_drifted = self._reduction.has_drifted
-            reduction.first_forward_s = time.perf_counter()
+        wrapped.frozen = [each for each in self.read_shards() if each not in trained]
+        wrapped.first_forward_s = self._forward_s
+        if self._wrapped:
+            self._wrapped.remove_hooks()
+            wrapped.has_drifted = self._wrapped.has_drifted
+            wrapped.first_forward_s = time.perf_counter()
         whole = {entry.sharded_param: getattr(entry, "unsharded_param", None) for entry in entries}
-        reduction.compare_gradients(
+        wrapped.compare_gradients(
             {key: each for key, each in whole.items() if each is not None and each.requires_grad}
         )
-        return reduction
+        return wrapped
 
     @torch._disable_dynamo
     def _reduce(self, gradients: Tensor) -> None:
@@ -284,18 +285,18 @@ class _ShardedModule:
         grid = self._grid
         stream = self.root._stream
         with devices.use_stream(grid.device, stream):
-            reduction = self.root._wait_pass()
+            wrapped = self.root._wait_pass()
         if devices.has_streams(grid.device):  # FSDP may free them while the all-reduce is running
             gradients.record_stream(devices.current_stream(grid.device))
         if self._scale != 1:
             gradients.mul_(self._scale)
-        if reduction.is_compressed:
-            self.root._compressed.add(reduction, _read_parameters(self._state), gradients, stream)
+        if wrapped.is_compressed:
+            self.root._compressed.add(wrapped, _read_parameters(self._state), gradients, stream)
             return
-        with reduction.coordinator.timer.overlapping(stream):
-            if not reduction.is_averaged:
+        with grid.run.timer.overlapping(stream):
+            if not wrapped.is_averaged:
                 dist.all_reduce(gradients.div_(len(grid.ranks)), group=grid.column)
-            elif grid.coordinator.has_scaler:  # all machines skip a step if one overflows
+            elif wrapped.has_scaler:  # all machines skip a step if one overflows
                 zero_or_nan = gradients.sum(dtype=torch.float32) * 0
                 dist.all_reduce(zero_or_nan, group=grid.column)
                 gradients.add_(zero_or_nan)

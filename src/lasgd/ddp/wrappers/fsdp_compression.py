@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.autograd import Variable
 
-from lasgd.ddp.wrappers.shards import ShardReduction
+from lasgd.ddp.wrappers.shards import ShardedModel
 from lasgd.system import devices
 from lasgd.system.torch_distributed import local_tensor
 
@@ -30,40 +30,40 @@ class CompressedShards:
         self._backward = -1  # autograd's number of the pass at whose end they are awaited
 
     def add(
-        self, reduction: ShardReduction, entries: Sequence[Any], gradients: Tensor, stream: Any
+        self, wrapped: ShardedModel, entries: Sequence[Any], gradients: Tensor, stream: Any
     ) -> None:
         """Takes the flat `gradients` of FSDP's `entries`. `stream` is that of the training."""
-        self._submit(reduction)
+        self._submit(wrapped)
         shards = [entry.sharded_param for entry in entries]
         # An optimizer may step in a hook of the shard, and offloading copies the gradient at once.
         is_used_at_once = any(each._post_accumulate_grad_hooks for each in shards)
         if is_used_at_once or any(entry.offload_to_cpu for entry in entries):
-            reduction.submit([gradients])
-            self._wait(reduction, stream)
+            wrapped.submit([gradients])
+            self._wait(wrapped, stream)
             return
         if not self._sent.isdisjoint(shards):  # a module that has run twice is reduced twice
-            self._wait(reduction, stream)
+            self._wait(wrapped, stream)
         self._unsent = shards
-        if devices.has_streams(reduction.device):
-            self._stream = devices.current_stream(reduction.device)
+        if devices.has_streams(wrapped.device):
+            self._stream = devices.current_stream(wrapped.device)
         if (backward := torch._C._current_graph_task_id()) != self._backward:
             self._backward = backward
             # It follows FSDP's own callback, which reduces the remaining modules.
-            Variable._execution_engine.queue_callback(lambda: self._wait_all(reduction, stream))
+            Variable._execution_engine.queue_callback(lambda: self._wait_all(wrapped, stream))
 
-    def _submit(self, reduction: ShardReduction) -> None:
+    def _submit(self, wrapped: ShardedModel) -> None:
         shards, self._unsent = self._unsent, []
         self._sent.update(shards)
-        with devices.use_stream(reduction.device, self._stream):
-            reduction.submit(local_tensor(each.grad) for each in shards if each.grad is not None)
+        with devices.use_stream(wrapped.device, self._stream):
+            wrapped.submit(local_tensor(each.grad) for each in shards if each.grad is not None)
 
-    def _wait(self, reduction: ShardReduction, stream: Any) -> None:
+    def _wait(self, wrapped: ShardedModel, stream: Any) -> None:
         self._sent.clear()
-        with devices.use_stream(reduction.device, stream), reduction.coordinator.timer.waiting():
-            reduction.coordinator.safe.wait()
+        with devices.use_stream(wrapped.device, stream), wrapped.run.timer.waiting():
+            wrapped.safe_state.wait()
 
     @torch._disable_dynamo
-    def _wait_all(self, reduction: ShardReduction, stream: Any) -> None:
+    def _wait_all(self, wrapped: ShardedModel, stream: Any) -> None:
         self._backward = -1
-        self._submit(reduction)
-        self._wait(reduction, stream)
+        self._submit(wrapped)
+        self._wait(wrapped, stream)

@@ -17,23 +17,28 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.futures import Future
 
 from lasgd.averaging.tensors.flat_layout import is_singular_vector
-from lasgd.ddp.choice.reduction import Reduction
+from lasgd.ddp.program.wrapped_models import WrappedModel
 from lasgd.ddp.ranks.handshake import Handshake
+from lasgd.ddp.states.safe import ExactState, SafeState
+from lasgd.ddp.training.step import TrainingStep
 from lasgd.system import devices
 
 HAS_HOOK = "the program has registered a communication hook"
 
 
-class DdpReduction(Reduction):
+class DdpModel(WrappedModel):
     """The hooks of one wrapper. They refer to the wrapper weakly, so that it can be freed.
 
     No communication hook is registered until averaging or compression begins, so the results are
     bit-identical to those of plain DDP until then.
     """
 
-    def __init__(self, wrapper: Any, mode: str, coordinator: Any, handshake: Handshake):
+    def __init__(self, wrapper: Any, mode: str, step: TrainingStep, handshake: Handshake):
         parameters = [each for each in wrapper._module_parameters if each.requires_grad]
-        super().__init__(mode, coordinator, handshake, wrapper.module, parameters)
+        super().__init__(mode, handshake, wrapper.module, parameters)
+        self.step = step
+        self._run = step.run
+        self._safe_state: SafeState = ExactState()  # of the latest pass
         tables = [each for each in self.module.modules() if getattr(each, "sparse", False) is True]
         sparse = {parameter for table in tables for parameter in table.parameters()}
         self.gradient_bytes = sum(each.nbytes for each in parameters if each not in sparse)
@@ -62,8 +67,13 @@ class DdpReduction(Reduction):
 
     @property
     def node_group(self) -> Any:
-        """The process group of this node while the coordinator averages this wrapper, else None."""
-        return self.coordinator.cluster.node_group if self.is_averaged else None
+        """The process group of this node while this wrapper is averaged, else None."""
+        return self._run.cluster.node_group if self.is_averaged else None
+
+    @property
+    def is_compressed(self) -> bool:
+        """Whether the gradients of the latest pass are compressed."""
+        return self._safe_state.kind == "compressed"
 
     def find_need_for_exact(self) -> str:
         """Returns why this wrapper can be neither averaged nor compressed, or ""."""
@@ -78,7 +88,7 @@ class DdpReduction(Reduction):
     def wait_hook_replaced(self, hook: Callable[[dist.GradBucket], Future[Tensor]]) -> None:
         """Lets the program's `hook` reduce the gradients from now on. Collective."""
         self._program_hook = hook
-        self.coordinator.wait_exact_for_good(HAS_HOOK)
+        self.step.switch.wait_exact_for_good(HAS_HOOK)
         self._use_group(self._world)
 
     def find_frozen(self) -> list[Tensor]:
@@ -113,9 +123,10 @@ class DdpReduction(Reduction):
         """
         wrapper = self.wrapper
         if torch.is_grad_enabled() and devices.is_capturing(self.device):
-            self.coordinator.allow_capture()
+            self.step.switch.allow_capture()
             # Events that are recorded in a graph cannot be read, so this pass is not observed.
-            self.expects_pass = self._is_in_pass = self.is_compressed = False
+            self.expects_pass = self._is_in_pass = False
+            self._safe_state = ExactState()
             return self._world
         # The ranks that have run out of inputs answer on the program's own group.
         group = self._world if self.is_joining else self.node_group or self._world
@@ -127,7 +138,7 @@ class DdpReduction(Reduction):
             self._stream = devices.current_stream(self.device)
 
         self.expects_pass |= wrapper.require_backward_grad_sync
-        self.coordinator.begin_forward(self)
+        self.step.begin_forward(self)
         if self.first_forward_s is None and self.expects_pass:
             self.first_forward_s = time.perf_counter()
         return group
@@ -142,7 +153,7 @@ class DdpReduction(Reduction):
     def _on_gradient(self, parameter: Tensor) -> None:
         """Passes on the few gradients that matter. It runs for every parameter, so it is short."""
         backward = torch._C._current_graph_task_id()
-        comparison = self.coordinator.gradients
+        comparison = self.step.comparison
         is_sampled = comparison and (comparison.sampled is None or comparison.sampled is parameter)
         if self.expects_pass or backward != self._backward or is_sampled:
             self._show_gradient(parameter, is_first=backward != self._backward)
@@ -151,17 +162,16 @@ class DdpReduction(Reduction):
 
     @torch._disable_dynamo
     def _show_gradient(self, parameter: Tensor, is_first: bool) -> None:
-        """Shows a gradient to the coordinator, before DDP sees it."""
-        coordinator = self.coordinator
+        """Shows a gradient to the step, before DDP sees it."""
         if is_first and self._latest is not None and (self.expects_pass or not self._is_in_pass):
-            coordinator.add_backward(self._latest)
+            self.step.begin_backward(self._latest)
         if self.expects_pass:
             self._wait_own_pass(has_inputs=True)
         if not self._is_in_pass:
             return
-        coordinator.timer.watch_backward()
-        if coordinator.gradients:
-            coordinator.gradients.add_gradient(parameter, parameter.grad)
+        self._run.timer.watch_backward()
+        if comparison := self.step.comparison:
+            comparison.add_gradient(parameter, parameter.grad)
 
     def wait_joined_pass(self) -> None:
         """Takes part in a pass of the other ranks, because this one has run out of inputs."""
@@ -174,26 +184,26 @@ class DdpReduction(Reduction):
         self._is_in_pass = True
         # A gradient hook has the stream on which DDP was created, which need not be the loop's.
         with devices.use_stream(self.device, self._stream):
-            self.wait_pass()
+            self._safe_state = self.step.wait_first_gradient(self)
         # DDP has seen no gradient yet, so even this pass is safe if averaging has just ended.
         self._use_group(self.node_group or self._world)
         if (self.node_group or self.is_compressed) and not self.has_hook:
             self.has_hook = True
-            dist._register_comm_hook(self.wrapper.reducer, self, DdpReduction._reduce)
+            dist._register_comm_hook(self.wrapper.reducer, self, DdpModel._reduce)
         self._active_share = 1.0
         # DDP leaves the division to a hook.
         if self.has_hook and self.is_joining and not self.wrapper._divide_by_initial_world_size:
-            cluster = self.coordinator.cluster
+            cluster = self._run.cluster
             self._active_share = fmean(cluster.wait_gathered("its inputs", has_inputs, bool))
 
     @torch._disable_dynamo
     def _reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         if self._group is not self._world:
             self.has_drifted = True
-            if self.coordinator.has_scaler:
+            if self.has_scaler:
                 self._wait_overflow_shared(bucket)
         elif self.has_drifted and bucket.is_last():  # all gradients have been computed
-            self.coordinator.wait_equalized(self)
+            self.step.switch.wait_equalized(self)
         if self._program_hook:
             return self._program_hook(bucket)
         if self._group.size() == 1:
@@ -205,7 +215,7 @@ class DdpReduction(Reduction):
         if self.is_compressed and not bucket.buffer().is_sparse:
             future = self._submit(bucket)
         else:
-            with self.coordinator.timer.waiting():  # lasgd's backend completes the all-reduce here
+            with self._run.timer.waiting():  # lasgd's backend completes the all-reduce here
                 future = allreduce_hook(self._group, bucket)
         if self._buckets and bucket.is_last():
             self._wait_compressed()
@@ -213,25 +223,24 @@ class DdpReduction(Reduction):
 
     def _submit(self, bucket: dist.GradBucket) -> Future[Tensor]:
         """Reduces a bucket within the node, whose leader then sends it in the background."""
-        cluster = self.coordinator.cluster
+        cluster = self._run.cluster
         node_size = cluster.node_group.size()
         if node_size > 1:
             dist.all_reduce(bucket.buffer().div_(node_size), group=cluster.node_group)
         if cluster.rank in cluster.leaders:
-            weight = node_size / self._world.size()
             # Unlike `bucket.gradients`, this covers both parts of complex numbers.
             sizes = [each.numel() * (1 + each.is_complex()) for each in bucket.parameters()]
             gradients = bucket.buffer().tensor_split(list(itertools.accumulate(sizes)))
-            self.coordinator.safe.submit(self, gradients, weight)
+            self._safe_state.submit(gradients, None)
         self._buckets.append((bucket.buffer(), Future()))
         return self._buckets[-1][1]
 
     def _wait_compressed(self) -> None:
         """Completes all buckets. No collective of the program's backend leaves this thread."""
-        cluster = self.coordinator.cluster
+        cluster = self._run.cluster
         buckets, self._buckets = self._buckets, []
-        with self.coordinator.timer.waiting():
-            self.coordinator.safe.wait()
+        with self._run.timer.waiting():
+            self._safe_state.wait()
             for values, future in buckets:
                 if cluster.node_group.size() > 1:
                     dist.broadcast(values, group=cluster.node_group, group_src=0)
@@ -243,7 +252,7 @@ class DdpReduction(Reduction):
         if bucket.is_last():
             zero_or_nan = torch.stack(self._bucket_sums).sum() * 0
             self._bucket_sums.clear()
-            with self.coordinator.timer.waiting():
+            with self._run.timer.waiting():
                 dist.all_reduce(zero_or_nan, group=self._world)
             bucket.buffer().mul_(1 + zero_or_nan)
 

@@ -5,34 +5,34 @@ PyTorch tells them only that one has been created, even if it is disabled.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable
 from typing import Any
 
 from torch.distributed.algorithms.join import Join, _JoinConfig
 
-from lasgd.ddp.interception.attributes import replace
-from lasgd.ddp.pauses import looks
+from lasgd.ddp.pauses.model_reads import Access
+from lasgd.system.replacements import JOINS
 
 
-@functools.cache
 def observe_joins() -> None:
-    """Makes every `Join` set `is_joining` on the reductions of its wrappers."""
-    replace(Join, "__enter__", _entering)
-    replace(Join, "__exit__", _leaving)
+    """Makes every `Join` set `is_joining` on the models of its wrappers."""
+    if JOINS.is_active:
+        return
+    JOINS.wrap(Join, "__enter__", _entering)
+    JOINS.wrap(Join, "__exit__", _leaving)
 
 
 def _find_wrappers(join: Any) -> list[Any]:
-    return [each for each in join._joinables if join._enable and getattr(each, "_reduction", None)]
+    return [each for each in join._joinables if join._enable and getattr(each, "_wrapped", None)]
 
 
 def _entering(original: Callable) -> Callable:
     def enter(join: Any) -> Any:
         for wrapper in _find_wrappers(join):
             join._set_joinable_configs()
-            wrapper._reduction.is_joining = True
+            wrapper._wrapped.is_joining = True
             # At its end, a join gives all ranks the weights of one, which must be the mean.
-            looks.wait_look(wrapper, looks.Look.ALONE)
+            wrapper._wrapped.step.wait_read(wrapper, Access.ALONE)
         return original(join)
 
     return enter
@@ -44,8 +44,8 @@ def _leaving(original: Callable) -> Callable:
             return original(join, *error)
         finally:
             for wrapper in _find_wrappers(join):
-                wrapper._reduction.is_joining = False
-                wrapper._reduction.coordinator.end_join()
+                wrapper._wrapped.is_joining = False
+                wrapper._wrapped.step.switch.end_join()
                 # Each later forward pass would otherwise keep the join's two all-reduces.
                 wrapper._join_config = _JoinConfig.construct_disabled_join_config()
 

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.ddp.choice.equalizing import wait_mean
+from lasgd.ddp.states.equalizing import wait_mean
 from lasgd.ddp.wrappers.data_parallel import TorchDDP
 from lasgd.errors import ConfigurationError
 from lasgd.network.rendezvous.broadcast import digest

@@ -12,32 +12,28 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate
 from torch.utils._pytree import tree_leaves
 
-from lasgd.ddp.checks import marks
-from lasgd.ddp.checks.own_shards import REMEDY, OwnShards
-from lasgd.ddp.checks.private_shards import MarkingAttribute
-from lasgd.ddp.interception import program_calls
-from lasgd.ddp.interception.attributes import replace
 from lasgd.ddp.interception.program_calls import Call
-from lasgd.ddp.wrappers.shards import Grid, current_grid
+from lasgd.ddp.marking import marks
+from lasgd.ddp.marking.own_shards import REMEDY, OwnShards
+from lasgd.ddp.marking.private_shards import MarkingAttribute
+from lasgd.ddp.wrappers.shard_grid import ShardGrid
+from lasgd.ddp.wrappers.shards import current_grid
 from lasgd.errors import ConfigurationError
+from lasgd.system.replacements import DTENSOR_SHARDS
 
 
-def use_row(grid: Grid, mesh: DeviceMesh) -> None:
+def use_row(grid: ShardGrid, mesh: DeviceMesh) -> None:
     """Gives the `grid` a mesh of its row, in place of the program's `mesh`."""
     names = mesh.mesh_dim_names and mesh.mesh_dim_names[-1:]
     row = grid.wait_row("fsdp")
     grid.mesh = DeviceMesh.from_group(row, mesh.device_type, mesh_dim_names=names)
     if grid.own_shards:
         grid.own_shards.mesh_group = row
-    _install()
-
-
-@functools.cache
-def _install() -> None:
-    replace(DTensor, "to_local", _marking)
-    MarkingAttribute(DTensor, "_local_tensor", _mark_local, _report_compiled)
-    replace(DTensor, "from_local", _on_row_mesh)
-    program_calls.add_handler(_pass_on)
+    grid.run.collectives.handlers.append(functools.partial(_pass_on, grid))
+    if not DTENSOR_SHARDS.is_active:
+        DTENSOR_SHARDS.wrap(DTensor, "to_local", _marking)
+        DTENSOR_SHARDS.wrap(DTensor, "from_local", _on_row_mesh)
+        MarkingAttribute(DTENSOR_SHARDS, DTensor, "_local_tensor", _mark_local, _report_compiled)
 
 
 def _marking(original: Callable) -> Callable:
@@ -109,16 +105,15 @@ def _place_on_row(placements: Sequence[Any]) -> Sequence[Any]:
     return placements[-1:]
 
 
-def _pass_on(call: Call) -> None:
+def _pass_on(grid: ShardGrid, call: Call) -> None:
     """Gives all machines what one rank distributes over a parameter's mesh.
 
     In the plain program, that mesh spans all ranks, so only the first machine need have the values.
     Within a step, they are the update of this machine's own replica.
     """
-    grid = current_grid()
-    if not (grid and grid.is_row(call.group, "fsdp") and call.name in ("broadcast", "scatter")):
+    if not (grid.is_row(call.group, "fsdp") and call.name in ("broadcast", "scatter")):
         return
-    if not grid.coordinator.is_in_step:
+    if not grid.run.optimizers.is_in_step:
         grid.has_distributed = True
         outputs = [marks.unmarked(each) for each in tree_leaves(call.arguments[0])]
         call.afterwards.append(functools.partial(grid.wait_first_machine, outputs))

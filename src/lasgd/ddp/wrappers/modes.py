@@ -1,6 +1,6 @@
 """The user's mode, and the messages for a program that lasgd leaves as it is.
 
-Like wrapper.py, it is imported along with PyTorch, so it imports no module that needs PyTorch.
+Like data_parallel.py, it is imported along with PyTorch, so it imports little.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from lasgd.ddp.wrappers.this_process import PROCESS
 from lasgd.errors import unknown_name_error
 from lasgd.system.output import report
 from lasgd.system.user_input import read_choice
@@ -26,9 +27,6 @@ PATIENCE_S = 60.0
 """A program may train something else before it wraps its model. So NOT_DATA_PARALLEL is printed
 only after this time, or at the exit."""
 
-_is_explained = False
-_first_step_s: float | None = None
-
 
 def read_mode(mode: str | None = None) -> str:
     """Returns `mode`, or else LASGD_DDP. Raises ConfigurationError for an unknown mode."""
@@ -40,21 +38,19 @@ def read_mode(mode: str | None = None) -> str:
 
 def mark_explained() -> None:
     """Notes that another line tells the user how the program is synchronized."""
-    global _is_explained
-    _is_explained = True
+    PROCESS.is_explained = True
 
 
 def report_unchanged(reason: str) -> None:
     """Says once on each machine why nothing is averaged."""
-    if not _is_explained and os.environ.get("LOCAL_RANK", "0") == "0":
+    if not PROCESS.is_explained and os.environ.get("LOCAL_RANK", "0") == "0":
         report(f"training without LASGD, because {reason}")
     mark_explained()
 
 
 def explain_step(optimizer: Any, *_: Any) -> None:
     """An optimizer hook that says why nothing is averaged, unless some line has said that."""
-    global _first_step_s
-    if _is_explained or not (dist.is_available() and dist.is_initialized()):
+    if PROCESS.is_explained or not (dist.is_available() and dist.is_initialized()):
         return
     parameters = [each for group in optimizer.param_groups for each in group["params"]]
     if dist.get_world_size() == 1:
@@ -63,9 +59,9 @@ def explain_step(optimizer: Any, *_: Any) -> None:
         report_unchanged("the program uses FSDP1. Its successor fully_shard is averaged")
     elif any(hasattr(each, "device_mesh") for each in parameters):
         report_unchanged("the model is divided by tensor or expert parallelism")
-    elif _first_step_s is None:
-        _first_step_s = time.perf_counter()
+    elif PROCESS.first_step_s is None:
+        PROCESS.first_step_s = time.perf_counter()
         # Unlike `atexit`, this also runs in a forked rank, and never in a fork of this process.
         multiprocessing.util.Finalize(None, report_unchanged, [NOT_DATA_PARALLEL], exitpriority=0)
-    elif time.perf_counter() - _first_step_s > PATIENCE_S:
+    elif time.perf_counter() - PROCESS.first_step_s > PATIENCE_S:
         report_unchanged(NOT_DATA_PARALLEL)

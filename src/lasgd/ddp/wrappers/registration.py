@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import multiprocessing.util
 import re
 import sys
@@ -15,15 +14,17 @@ from torch import Tensor
 
 from lasgd.averaging.round_options import RoundOptions
 from lasgd.averaging.update_rule import families
-from lasgd.ddp.checks.norms import scale_returned_norms
 from lasgd.ddp.choice.bits import read_bits
-from lasgd.ddp.choice.coordinator import Coordinator
+from lasgd.ddp.clipping.norm_ratios import scale_returned_norms
 from lasgd.ddp.ranks.cluster import Cluster
 from lasgd.ddp.ranks.handshake import Handshake
-from lasgd.ddp.wrappers.gradient_hooks import DdpReduction
+from lasgd.ddp.training.coordinator import Coordinator
+from lasgd.ddp.wrappers.gradient_hooks import DdpModel
+from lasgd.ddp.wrappers.this_process import PROCESS
 from lasgd.errors import ConfigurationError, LasgdError, PeerError
 from lasgd.system.devices import is_out_of_memory
 from lasgd.system.output import report
+from lasgd.system.replacements import NORMS
 from lasgd.system.user_input import read_variable
 
 MIN_TIMEOUT_S = 5.0
@@ -45,9 +46,6 @@ REPLICAS_HINT = (
     "set LASGD_DDP=compressed, which gives all ranks one model"
 )
 
-_coordinators: dict[Any, Coordinator] = {}
-"""The coordinator of the default process group, by group, because a program may recreate it."""
-
 
 def wait_connected(
     handshake: Handshake, mode: str, tensors: Sequence[Tensor]
@@ -60,14 +58,14 @@ def wait_connected(
     families.read_variable()
     config = RoundOptions()
     bits = read_bits()
-    coordinator = _coordinators.get(dist.group.WORLD)
+    coordinator = PROCESS.coordinators.get(dist.group.WORLD)
     if coordinator:
         coordinator.wait_wrapper()
     handshake.wait_compared(mode, config.wire, bits, tensors)
     return coordinator or _wait_coordinator(handshake)
 
 
-def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> DdpReduction | None:
+def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> DdpModel | None:
     """Like `wait_connected`, but also gives all ranks the weights of rank 0, as DDP does."""
     tensors = list(wrapper._module_parameters)
     if arguments.get("broadcast_buffers") is not False:
@@ -76,20 +74,20 @@ def wait_registered(wrapper: Any, mode: str, arguments: Mapping[str, Any]) -> Dd
     coordinator = wait_connected(handshake, mode, tensors)
 
     if coordinator and mode != "exact":
-        coordinator.cluster.wait_node_group(wrapper.device)
+        coordinator.run.cluster.wait_node_group(wrapper.device)
     if arguments.get("init_sync", True):
         values = [tensor.detach() for tensor in tensors]
         is_plain = all(type(each) is Tensor and not each.is_sparse for each in values)
-        if coordinator and is_plain and not coordinator.cluster.is_fast:
-            coordinator.cluster.wait_broadcast(values, "the initial weights")
+        if coordinator and is_plain and not coordinator.run.cluster.is_fast:
+            coordinator.run.cluster.wait_broadcast(values, "the initial weights")
         else:
             wrapper._distributed_broadcast_coalesced(values, wrapper.broadcast_bucket_size)
     if coordinator is None:
         report(f"using exact DDP, because {NOT_CONNECTED}")
         return None
-    reduction = DdpReduction(wrapper, mode, coordinator, handshake)
-    coordinator.add(wrapper, reduction)
-    return reduction
+    wrapped = DdpModel(wrapper, mode, coordinator.step, handshake)
+    coordinator.add(wrapper, wrapped)
+    return wrapped
 
 
 def wait_ended() -> None:
@@ -97,10 +95,10 @@ def wait_ended() -> None:
 
     Raises PeerError if other ranks are still training.
     """
-    while _coordinators:
-        _, coordinator = _coordinators.popitem()
+    while PROCESS.coordinators:
+        _, coordinator = PROCESS.coordinators.popitem()
         error = _find_exit_error()
-        monitor = coordinator.monitor
+        monitor = coordinator.run.monitor
         # Checkpoints that do not fit the shards fail before the training, and meshes at any time.
         is_misfit = monitor.totals.steps == 0 or re.search("(?i)mesh|part of group", str(error))
         is_suspect = (
@@ -110,14 +108,14 @@ def wait_ended() -> None:
             report(SHARDING_HINT)
         if isinstance(error, AssertionError) and monitor.totals.averaged_steps:
             report(REPLICAS_HINT)
-        coordinator.wait_closed(_describe_exit(coordinator.cluster.rank, error))
+        coordinator.wait_closed(_describe_exit(coordinator.run.cluster.rank, error))
 
 
 def current_coordinator() -> Coordinator:
     """Returns the coordinator of the default process group. Raises PeerError if it has none."""
-    if dist.group.WORLD not in _coordinators:
+    if dist.group.WORLD not in PROCESS.coordinators:
         raise PeerError(NOT_CONNECTED)
-    return _coordinators[dist.group.WORLD]
+    return PROCESS.coordinators[dist.group.WORLD]
 
 
 def stats() -> dict[str, float]:
@@ -126,19 +124,19 @@ def stats() -> dict[str, float]:
     It neither communicates nor synchronizes a GPU. The keys, such as "lasgd/step_s", are the same
     throughout a run, and are listed in docs/how-to/ddp.md. Without a run, the dict is empty.
     """
-    for coordinator in _coordinators.values():
-        return coordinator.monitor.stats().flat()
+    for coordinator in PROCESS.coordinators.values():
+        return coordinator.run.monitor.stats().flat()
     return {}
 
 
 def count_passes() -> int:
     """Returns the number of synchronized passes so far, which is the same on all ranks."""
-    return sum(coordinator.total_passes for coordinator in _coordinators.values())
+    return sum(coordinator.run.optimizers.passes for coordinator in PROCESS.coordinators.values())
 
 
 def read_failure() -> str:
     """Returns why the checks have ended the run on all ranks, or "" if they have not."""
-    return next((each.failure for each in _coordinators.values()), "")
+    return next((each.run.lockstep.failure for each in PROCESS.coordinators.values()), "")
 
 
 def _find_exit_error() -> BaseException | None:
@@ -161,22 +159,19 @@ def _wait_coordinator(handshake: Handshake) -> Coordinator | None:
     if not cluster.is_connected:
         cluster.peers.leave()
         return None
-    _coordinators[dist.group.WORLD] = Coordinator(cluster, timeout_s)
-    _scale_norms()
+    PROCESS.coordinators[dist.group.WORLD] = Coordinator(cluster, timeout_s)
+    if not NORMS.is_active:
+        scale_returned_norms(_wait_norm_adjusted)
     # Unlike `atexit`, this also runs in a forked rank, and never in a fork of this process.
     multiprocessing.util.Finalize(None, _wait_ended_at_exit, exitpriority=0)
-    return _coordinators[dist.group.WORLD]
+    return PROCESS.coordinators[dist.group.WORLD]
 
 
-@functools.cache
-def _scale_norms() -> None:
-    def adjust(norm: Tensor, parameters: int, tensors: Sequence[Tensor]) -> float:
-        for coordinator in _coordinators.values():
-            if coordinator.has_gradient_among(tensors):
-                return coordinator.wait_norm_adjusted(norm, parameters, tensors)
-        return 1.0
-
-    scale_returned_norms(adjust)
+def _wait_norm_adjusted(norm: Tensor, parameters: int, tensors: Sequence[Tensor]) -> float:
+    for coordinator in PROCESS.coordinators.values():
+        if coordinator.run.models.has_gradient_among(tensors):
+            return coordinator.step.wait_norm_adjusted(norm, parameters, tensors)
+    return 1.0
 
 
 def _wait_ended_at_exit() -> None:

@@ -1,9 +1,5 @@
 """What FSDP2 and DeepSpeed programs have in common: shards within a machine, replicas between them.
 
-                local rank 0   local rank 1
-    machine 0   shard 0        shard 1         a row is exact, on the program's own backend
-    machine 1   shard 0        shard 1         a column is averaged, like the ranks of a DDP program
-
 See docs/explanation/sharding.md.
 """
 
@@ -13,111 +9,34 @@ import functools
 import time
 import weakref
 from collections.abc import Iterable, Mapping
-from datetime import timedelta
-from typing import Any, Literal
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from lasgd.ddp.checks.own_shards import OwnShards
-from lasgd.ddp.checks.shard_copies import ShardCheck
-from lasgd.ddp.choice.coordinator import Coordinator
-from lasgd.ddp.choice.reduction import Reduction
+from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.interception.first_replica import save_first_replica
+from lasgd.ddp.pauses.model_reads import Access
+from lasgd.ddp.program.wrapped_models import WrappedModel
 from lasgd.ddp.ranks.cluster import FAST_BYTES_PER_S
 from lasgd.ddp.ranks.handshake import Handshake
+from lasgd.ddp.states.safe import ExactState, SafeState
 from lasgd.ddp.wrappers import modes
 from lasgd.ddp.wrappers.registration import NOT_CONNECTED, wait_connected
-from lasgd.system.torch_distributed import group_timeout_s, plain_parts
+from lasgd.ddp.wrappers.shard_grid import ShardGrid
+from lasgd.ddp.wrappers.this_process import PROCESS
 
 FAST_GPU_BYTES_PER_S = 5e9
 """On a faster link, which is InfiniBand or RoCE, a program on GPUs is left as it is. The choice
 cannot wait for measured steps, because a model cannot change its shards later."""
 MAX_DISTRIBUTING_PASSES = 3
-REPAIRED = (
-    "the machines' copies of some weights have come to differ, so all take those of the first "
-    "machine"
-)
-
-Library = Literal["fsdp", "zero"]
-
-_grids: dict[Any, Grid | None] = {}
-"""The result of `wait_grid` for the current default process group."""
 
 
-class Grid:
-    """The process groups of this rank's row and column."""
-
-    def __init__(
-        self, coordinator: Coordinator, handshake: Handshake, device: torch.device, shards: int
-    ):
-        """Creates the groups on the program's backend, which has so many `shards`. Collective."""
-        self.coordinator = coordinator
-        self.handshake = handshake
-        self.device = device
-        self.mesh: Any = None
-        """The row as a device mesh, once `fully_shard` has used it."""
-        cluster = coordinator.cluster
-        columns = list(map(list, zip(*cluster.nodes, strict=True)))
-        self.ranks = next(column for column in columns if cluster.rank in column)
-        """The ranks of this rank's column. The first is on the first machine."""
-        self.row_size = len(columns)
-        self._rows: dict[Library, Any] = {}
-        self.column = _wait_group(columns)
-        # NCCL allocates at the first use, outside PyTorch's cache, which may later hold all memory.
-        dist.all_reduce(torch.zeros(1, device=device), group=self.column)
-        self.has_distributed = False
-        """Whether the program has distributed a tensor over the row since the latest pass."""
-        self.before_gradient_read: list[weakref.WeakMethod] = []
-        """What must run before the program reads a whole gradient of ZeRO."""
-        self.check = ShardCheck(cluster, columns)
-        self.own_shards: OwnShards | None = None
-        """It exists if the shards are not those of the plain program."""
-        if shards != self.row_size:
-            self.own_shards = OwnShards(coordinator, self.row_size, self.column, shards)
-
-    def wait_row(self, library: Library) -> Any:
-        """Returns the process group of this row. The first call for a `library` is collective.
-
-        Each has its own, because what travels over FSDP's may be the program's, unlike ZeRO's.
-        """
-        if library not in self._rows:
-            self._rows[library] = _wait_group(self.coordinator.cluster.nodes)
-        return self._rows[library]
-
-    def is_row(self, group: Any, library: Library) -> bool:
-        """Returns whether a process group is the result of `wait_row`."""
-        return library in self._rows and group is self._rows[library]
-
-    def begin_forward(self) -> None:
-        """Notes a forward pass of a sharded model, with or without gradients."""
-        if self.own_shards:
-            self.own_shards.begin_forward()
-
-    def wait_first_machine(self, shards: Iterable[Tensor], machine: int = 0) -> None:
-        """Gives `shards` the values of the first machine, or another. Collective over the column.
-
-        The plain program has a single copy of each weight, so it need not create equal ones.
-        """
-        parts = [part for shard in shards for part in plain_parts(shard)]
-        self.coordinator.cluster.wait_broadcast(parts, "the weights", self.ranks, machine)
-
-    def wait_checked(self) -> None:
-        """Compares the weights that should be equal on all machines. Call it per pass."""
-        different = self.check.wait_different(self.coordinator.has_equal_replicas)
-        if different is not None:
-            self.coordinator.monitor.say(REPAIRED)
-            self.wait_first_machine(different)
-
-
-def _wait_group(groups: list[list[int]]) -> Any:
-    timeout = timedelta(seconds=group_timeout_s(dist.group.WORLD))
-    with torch.device("cpu"):  # the program may be creating its model on the meta device
-        return dist.new_subgroups_by_enumeration(groups, timeout)[0]
-
-
-def wait_grid(device: torch.device, shards: int, *, needs_same_shards: bool = False) -> Grid | None:
+def wait_grid(
+    device: torch.device, shards: int, *, needs_same_shards: bool = False
+) -> ShardGrid | None:
     """Returns the grid, or None if the program stays as it is, and says which. Collective.
 
     Args:
@@ -126,23 +45,32 @@ def wait_grid(device: torch.device, shards: int, *, needs_same_shards: bool = Fa
         needs_same_shards: Whether there must be one shard for each rank of a machine, whatever the
             link and the number of machines.
     """
-    if dist.group.WORLD not in _grids:
-        for grid in _grids.values():
-            if grid and grid.own_shards:
-                grid.own_shards.close()
-        _grids.clear()
+    if dist.group.WORLD not in PROCESS.grids:
+        PROCESS.grids.clear()
         # The program may be creating its model on the meta device.
         with torch.device("cpu"):
-            _grids[dist.group.WORLD] = _wait_new_grid(device, shards, needs_same_shards)
-    return _grids[dist.group.WORLD]
+            PROCESS.grids[dist.group.WORLD] = _wait_new_grid(device, shards, needs_same_shards)
+    return PROCESS.grids[dist.group.WORLD]
 
 
-def current_grid() -> Grid | None:
+def reading(access: Access, module: nn.Module | None = None) -> AbstractContextManager[None]:
+    """Returns a context in which the program reads a sharded `module`, or else any model."""
+    grid = current_grid()
+    return grid.coordinator.step.reading(module, access) if grid else nullcontext()
+
+
+def wait_read(access: Access, module: nn.Module | None = None) -> None:
+    """Like `reading`, for a read that has no duration."""
+    with reading(access, module):
+        pass
+
+
+def current_grid() -> ShardGrid | None:
     """Returns the grid if the model is sharded within each machine, without communicating."""
-    return _grids.get(dist.group.WORLD)
+    return PROCESS.grids.get(dist.group.WORLD)
 
 
-def _wait_new_grid(device: torch.device, shards: int, needs_same_shards: bool) -> Grid | None:
+def _wait_new_grid(device: torch.device, shards: int, needs_same_shards: bool) -> ShardGrid | None:
     mode = modes.read_mode()
     if mode == "off" or dist.get_world_size() == 1:
         return modes.report_unchanged(modes.IS_OFF if mode == "off" else "there is only one rank")
@@ -150,7 +78,7 @@ def _wait_new_grid(device: torch.device, shards: int, needs_same_shards: bool) -
     coordinator = wait_connected(handshake, mode, [])
     if coordinator is None:
         return modes.report_unchanged(NOT_CONNECTED)
-    cluster = coordinator.cluster
+    cluster = coordinator.run.cluster
     sizes = [len(node) for node in cluster.nodes]
     # To average on one machine, each rank would hold a whole replica.
     if cluster.is_one_machine and (mode in ("auto", "exact") or needs_same_shards):
@@ -177,28 +105,32 @@ def _wait_new_grid(device: torch.device, shards: int, needs_same_shards: bool) -
             "LASGD_DDP=off leaves the program as it is"
         )
     modes.mark_explained()
-    coordinator.monitor.is_sharded = True
-    coordinator.monitor.say(line)
+    coordinator.run.monitor.is_sharded = True
+    coordinator.run.monitor.say(line)
     save_first_replica()
-    return Grid(coordinator, handshake, device, shards)
+    return ShardGrid(coordinator, handshake, device, shards)
 
 
-class ShardReduction(Reduction):
+class ShardedModel(WrappedModel):
     """The shards of one model that this rank trains. An adapter reduces their gradients."""
 
-    grid: Grid
+    grid: ShardGrid
 
-    def __init__(self, grid: Grid, owner: object, module: nn.Module, shards: list[Tensor]):
+    def __init__(self, grid: ShardGrid, owner: object, module: nn.Module, shards: list[Tensor]):
         """Adds the `shards` of `module` to the training, for as long as `owner` exists. Collective.
 
         Raises PeerError.
         """
         proxy: Any = weakref.proxy(module)
-        super().__init__(modes.read_mode(), grid.coordinator, grid.handshake, proxy, shards)
-        self.grid = grid
+        super().__init__(modes.read_mode(), grid.handshake, proxy, shards)
+        self.grid = grid  # pyright: ignore[reportIncompatibleVariableOverride]
+        self.run = grid.run
+        self.step = grid.coordinator.step
+        self.safe_state: SafeState = ExactState()
+        """What reduces the gradients of the latest pass, unless the model is averaged."""
         self.device = grid.device
         # All columns share the link, which the ring over all ranks that was timed has used more.
-        cluster = grid.coordinator.cluster
+        cluster = grid.cluster
         share = (1 - 1 / len(grid.ranks)) / (1 - 1 / cluster.ring_size)
         self.gradient_bytes = round(self.gradient_bytes * grid.row_size * share)
         self.obstacle = ""
@@ -207,11 +139,16 @@ class ShardReduction(Reduction):
         self.frozen: list[Tensor] = []
         """This rank's part of the model's other weights."""
         self.adapter: weakref.ref[Any] | None = None
-        self._comparison: Any = None
+        self._comparison: GradientComparison | None = None
         self._is_check_due = False
         self._distributing_passes = 0  # in a row
-        self.coordinator.wait_wrapper()
-        self.coordinator.add(owner, self)
+        grid.coordinator.wait_wrapper()
+        grid.coordinator.add(owner, self)
+
+    @property
+    def is_compressed(self) -> bool:
+        """Whether the gradients of the latest pass are compressed."""
+        return self.safe_state.kind == "compressed" and not self.is_averaged
 
     def find_obstacle(self) -> str:
         """Returns why these shards cannot be averaged, or ""."""
@@ -228,8 +165,8 @@ class ShardReduction(Reduction):
         return self.frozen
 
     def submit(self, gradients: Iterable[Tensor]) -> None:
-        """Begins to replace `gradients` with their compressed mean over the machines."""
-        self.coordinator.safe.submit(self, gradients, 1 / len(self.grid.ranks))
+        """Begins to replace `gradients` with their mean over the machines."""
+        self.safe_state.submit(gradients, self.grid)
 
     def read_drifting(self) -> set[Tensor]:
         """Returns the shards in which the replicas may differ."""
@@ -255,23 +192,23 @@ class ShardReduction(Reduction):
 
     def begin_forward(self) -> None:
         """Notes a forward pass with gradients."""
-        self.coordinator.thread.claim()
+        self.run.thread.claim()
         self.expects_pass = True
         # A comparison that begins within a backward pass would miss the output layer.
-        self._comparison = self.coordinator.gradients
+        self._comparison = self.step.comparison
         if self.first_forward_s is None:
             self.first_forward_s = time.perf_counter()
 
     def wait_pass(self) -> None:
-        """Lets the coordinator choose how this pass is reduced. Collective."""
+        """Reports a synchronized backward pass, which may change the state. Collective."""
         # Weights that the first machine keeps overwriting would learn nothing from the others.
         self._distributing_passes = (self._distributing_passes + 1) * self.grid.has_distributed
         self.grid.has_distributed = False
         if self._distributing_passes >= MAX_DISTRIBUTING_PASSES:
             self.obstacle = "the program distributes tensors from its first rank in every step"
-        self.coordinator.begin_forward(self)
-        self.coordinator.add_backward(self.parameters[0])
-        super().wait_pass()
+        self.step.begin_forward(self)
+        self.step.begin_backward(self.parameters[0])
+        self.safe_state = self.step.wait_first_gradient(self)
         self.has_drifted |= self.is_averaged
         self._is_check_due = True
 
@@ -282,7 +219,7 @@ class ShardReduction(Reduction):
         """
         is_due = self.has_drifted and not self.is_averaged
         if is_due:
-            self.coordinator.wait_equalized(self)
+            self.step.switch.wait_equalized(self)
         if self._is_check_due:
             self._is_check_due = False
             self.grid.wait_checked()

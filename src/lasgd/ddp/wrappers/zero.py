@@ -19,18 +19,20 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.averaging.optimizer.step_hooks import CopySafeHook
+from lasgd.averaging.optimizer.substitution import Substitution
 from lasgd.averaging.update_rule.families import find_family
-from lasgd.ddp.checks import marks
-from lasgd.ddp.checks.own_shards import OwnShards
-from lasgd.ddp.checks.private_shards import MarkingAttribute
-from lasgd.ddp.interception.attributes import replace
-from lasgd.ddp.pauses import looks
+from lasgd.ddp.marking import marks
+from lasgd.ddp.marking.own_shards import OwnShards
+from lasgd.ddp.marking.private_shards import MarkingAttribute
+from lasgd.ddp.pauses.model_reads import Access
 from lasgd.ddp.wrappers import zero_checkpoints, zero_writes
 from lasgd.ddp.wrappers.modes import report_unchanged
-from lasgd.ddp.wrappers.shards import Grid, ShardReduction, current_grid, wait_grid
+from lasgd.ddp.wrappers.shard_grid import ShardGrid
+from lasgd.ddp.wrappers.shards import ShardedModel, current_grid, wait_grid, wait_read
 from lasgd.ddp.wrappers.zero_gradients import ZeroGradients, averaging_first
 from lasgd.errors import ConfigurationError
+from lasgd.system.module_hooks import CopySafeHook
+from lasgd.system.replacements import WRAPPERS, ZERO_ACCESS, ZERO_SHARDS, ZERO_STEPS
 from lasgd.system.user_input import read_variable
 
 MAY_RESIZE = "LASGD_MAY_RESIZE"
@@ -78,14 +80,23 @@ UNSUPPORTED = {
 def install(deepspeed: Any) -> None:
     """Replaces `deepspeed.initialize`, and the parts of ZeRO-3 that assume a group of all ranks."""
     if reason := _find_untested(deepspeed.__version__):
-        replace(deepspeed, "initialize", functools.partial(_explaining, reason))
+        WRAPPERS.wrap(deepspeed, "initialize", functools.partial(_explaining, reason))
         return
-    replace(deepspeed, "initialize", lambda own: _with_arguments(deepspeed, own, _initialize))
+    WRAPPERS.wrap(deepspeed, "initialize", lambda own: _with_arguments(deepspeed, own, _initialize))
     init = deepspeed.zero.Init
-    replace(init, "__init__", lambda own: _with_arguments(deepspeed, own, _construct_init))
-    replace(deepspeed.utils, "safe_get_full_fp32_param", looks.reading)
-    replace(deepspeed.utils, "safe_get_full_grad", averaging_first)
+    WRAPPERS.wrap(init, "__init__", lambda own: _with_arguments(deepspeed, own, _construct_init))
+    ZERO_ACCESS.wrap(deepspeed.utils, "safe_get_full_fp32_param", _reading)
+    ZERO_ACCESS.wrap(deepspeed.utils, "safe_get_full_grad", averaging_first)
     zero_writes.install(deepspeed)
+
+
+def _reading(original: Callable) -> Callable:
+    @functools.wraps(original)
+    def read(*args: Any, **kwargs: Any) -> Any:
+        wait_read(Access.ALONE)
+        return original(*args, **kwargs)
+
+    return read
 
 
 def _find_untested(version: str) -> str:
@@ -166,7 +177,7 @@ def _parse(deepspeed: Any, config: Any) -> Any:
     return deepspeed.runtime.config.DeepSpeedConfig(config)
 
 
-def _wait_grid(deepspeed: Any, args: Any) -> Grid | None:
+def _wait_grid(deepspeed: Any, args: Any) -> ShardGrid | None:
     accelerator = deepspeed.get_accelerator()
     index = getattr(args, "device_rank", deepspeed.comm.get_local_rank())
     device = torch.device(accelerator.device_name(index))
@@ -208,7 +219,7 @@ def _find_unsupported(config: Any) -> str:
 
 
 def _initialize_within_machine(
-    deepspeed: Any, original: Callable, arguments: dict[str, Any], config: Any, grid: Grid
+    deepspeed: Any, original: Callable, arguments: dict[str, Any], config: Any, grid: ShardGrid
 ) -> Any:
     # Trainers load a model on rank 0 alone. DeepSpeed passes whole parameters on within a row.
     parameters = list(arguments["model"].parameters())
@@ -244,7 +255,7 @@ def _initialize_within_machine(
     if arguments.get("training_data") is not None:
         engine.training_dataloader = engine.deepspeed_io(arguments["training_data"])
     zero_checkpoints.install(engine, grid)
-    if grid.own_shards and engine.zero_optimization_stage() == 3:
+    if grid.own_shards and engine.zero_optimization_stage() == 3 and not ZERO_SHARDS.is_active:
         _mark_partitions()
     if hasattr(optimizer, "step"):  # a reference model has no optimizer
         _ZeroHooks(engine, grid)
@@ -267,7 +278,6 @@ def _marking(read: Callable) -> Callable:
     return lambda *args, **kwargs: marks.marked_view(read(*args, **kwargs))
 
 
-@functools.cache
 def _mark_partitions() -> None:
     def find_owner(parameter: Any) -> OwnShards | None:
         grid = current_grid()
@@ -280,7 +290,7 @@ def _mark_partitions() -> None:
         if own_shards := find_owner(parameter):
             own_shards.add_compiled_reading()
 
-    MarkingAttribute(torch.nn.Parameter, "ds_tensor", mark, report_compiled)
+    MarkingAttribute(ZERO_SHARDS, torch.nn.Parameter, "ds_tensor", mark, report_compiled)
 
 
 def _describe_groups(row: Any) -> SimpleNamespace:
@@ -295,10 +305,10 @@ def _describe_groups(row: Any) -> SimpleNamespace:
     )
 
 
-class _ZeroReduction(ShardReduction):
+class _ZeroModel(ShardedModel):
     """The partitions of the master weights, of which the model has copies in its own precision."""
 
-    def __init__(self, grid: Grid, engine: Any, partitions: list[Tensor]):
+    def __init__(self, grid: ShardGrid, engine: Any, partitions: list[Tensor]):
         super().__init__(grid, engine, engine.module, partitions)
         self._zero = weakref.ref(engine.optimizer)
         self._is_stage_3 = engine.zero_optimization_stage() == 3
@@ -306,16 +316,15 @@ class _ZeroReduction(ShardReduction):
     def find_copies(self) -> dict[Tensor, dict[int, Tensor]]:
         """Returns this rank's copies of its partitions, and in stages 1 and 2 of its machine's."""
         zero: Any = self._zero()
-        cluster = self.coordinator.cluster
+        cluster = self.run.cluster
         if zero is None:
             return {}
         if self._is_stage_3:
             order = sorted(zero.sub_group_to_group_id, key=zero.sub_group_to_group_id.get)
             copies = [{cluster.rank: zero.fp16_partitioned_groups_flat[index]} for index in order]
         else:
-            node = next(node for node in cluster.nodes if cluster.rank in node)
             groups = zero.parallel_partitioned_bit16_groups
-            copies = [dict(zip(node, group, strict=True)) for group in groups]
+            copies = [dict(zip(cluster.own_node, group, strict=True)) for group in groups]
         return dict(zip(self.parameters, copies, strict=True))
 
     def find_model_weights(self) -> list[Tensor]:
@@ -339,27 +348,29 @@ class _ZeroHooks:
     Every step is a pass, because it has collectives of all ranks in the plain program.
     """
 
-    def __init__(self, engine: Any, grid: Grid):
+    def __init__(self, engine: Any, grid: ShardGrid):
         self._zero = zero = engine.optimizer
         self._grid = grid
         # The class has the name of the program's optimizer, for the messages.
         kind: Any = type(type(zero.optimizer).__name__, (_PartitionOptimizer,), {})
         self._view = kind(zero)
-        self._reduction = _ZeroReduction(grid, engine, self._view.aliases)
-        self._gradients = ZeroGradients(engine, self._reduction, lambda: _read_partitions(zero))
+        self._wrapped = _ZeroModel(grid, engine, self._view.aliases)
+        self._gradients = ZeroGradients(engine, self._wrapped, lambda: _read_partitions(zero))
         grid.check.add(self)
         trained = [each for each in engine.module.parameters() if each.requires_grad]
-        self._reduction.compare_gradients({each: each for each in trained})
+        self._wrapped.compare_gradients({each: each for each in trained})
         frozen = (each for each in engine.module.parameters() if not each.requires_grad)
-        self._reduction.frozen = [getattr(each, "ds_tensor", each) for each in frozen]
+        self._wrapped.frozen = [getattr(each, "ds_tensor", each) for each in frozen]
         engine.module.register_forward_pre_hook(CopySafeHook(self._before_forward))
-        replace(zero, "step", lambda _: self._step)
+        ZERO_STEPS.wrap(zero, "step", lambda _: self._step)
         if engine.fp16_enabled():
-            replace(zero, "has_overflow", lambda own: functools.partial(self._has_overflow, own))
+            ZERO_STEPS.wrap(
+                zero, "has_overflow", lambda own: functools.partial(self._has_overflow, own)
+            )
         # ZeRO-3 has these for `safe_get_local_grad` and its like.
         for name in ("get_local_fp32_grad_for_param", "get_local_fp32_param"):
             if grid.own_shards:
-                replace(zero, name, _marking)
+                ZERO_SHARDS.wrap(zero, name, _marking)
 
     def read_shards(self) -> list[Tensor]:
         """Returns this rank's partitions of the master weights."""
@@ -367,27 +378,27 @@ class _ZeroHooks:
 
     def read_drifting(self) -> set[Tensor]:
         """Returns the partitions in which the replicas may differ."""
-        return self._reduction.read_drifting()
+        return self._wrapped.read_drifting()
 
     def reshard(self) -> None:
         """Does nothing, because the step that follows copies the master weights to the model."""
 
     @torch._disable_dynamo
     def _before_forward(self, *_: Any) -> None:
-        self._reduction.grid.begin_forward()
+        self._wrapped.grid.begin_forward()
         if torch.is_grad_enabled():
-            self._reduction.begin_forward()
+            self._wrapped.begin_forward()
 
     def _step(self, closure: Any = None) -> None:
-        reduction = self._reduction
+        wrapped = self._wrapped
         self._view.follow()
-        reduction.wait_pass()
-        reduction.wait_equalized()
-        if not reduction.is_averaged:
-            with reduction.coordinator.timer.waiting():
+        wrapped.wait_pass()
+        wrapped.wait_equalized()
+        if not wrapped.is_averaged:
+            with wrapped.run.timer.waiting():
                 self._gradients.wait_mean()
         self._gradients.release()
-        ratio = reduction.coordinator.read_norm_ratio(0, self._gradients.read())
+        ratio = wrapped.step.switch.state.read_norm_ratio(0, self._gradients.read())
         earlier_norm = self._zero._global_grad_norm
         self._view.step()
         # The program gets this norm, which a step that has overflowed does not renew.
@@ -436,16 +447,15 @@ class _PartitionOptimizer(Optimizer):
 
     def step(self, closure: Any = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Takes ZeRO's step with the hyperparameters that the averager has given this optimizer."""
-        originals = []
-        for own, group in zip(self.param_groups, self._zero.optimizer.param_groups, strict=False):
+        inner = self._zero.optimizer
+        substitution = Substitution(inner)
+        for own, group in zip(self.param_groups, inner.param_groups, strict=False):
             changed = [key for key in group.keys() - {"params"} if own[key] is not group[key]]
-            originals.append((group, {key: group[key] for key in changed}))
-            group.update({key: own[key] for key in changed})
+            substitution.replace(group, {key: own[key] for key in changed})
         try:
             self._step()
         finally:
-            for group, values in originals:
-                group.update(values)
+            substitution.undo()
 
 
 class _PartitionState(dict):

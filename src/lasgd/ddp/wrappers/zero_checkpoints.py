@@ -18,24 +18,25 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.ddp.interception.attributes import replace
-from lasgd.ddp.pauses import looks
-from lasgd.ddp.wrappers.shards import Grid
+from lasgd.ddp.pauses.model_reads import Access
+from lasgd.ddp.wrappers.shard_grid import ShardGrid
+from lasgd.ddp.wrappers.shards import wait_read
+from lasgd.system.replacements import ZERO_STEPS
 
 STATES_KEY = "lasgd_client_states"
 """The entry of a saved `client_state` that has the serialized state of each rank of the column."""
 
 
-def install(engine: Any, grid: Grid) -> None:
+def install(engine: Any, grid: ShardGrid) -> None:
     """Replaces the methods with which an engine saves and loads."""
     writes = engine.save_zero_checkpoint, engine.save_non_zero_checkpoint
-    replace(engine, "save_checkpoint", lambda own: _wrap(own, _save, engine, grid, writes))
+    ZERO_STEPS.wrap(engine, "save_checkpoint", lambda own: _wrap(own, _save, engine, grid, writes))
     install_loading(engine, grid.ranks.index(dist.get_rank()))
 
 
 def install_loading(engine: Any, machine: int) -> None:
     """Makes `load_checkpoint` return the `client_state` that a rank of this `machine` has saved."""
-    replace(engine, "load_checkpoint", lambda own: _wrap(own, _load, machine))
+    ZERO_STEPS.wrap(engine, "load_checkpoint", lambda own: _wrap(own, _load, machine))
 
 
 def _wrap(original: Callable, replacement: Callable, *context: Any) -> Callable:
@@ -45,13 +46,13 @@ def _wrap(original: Callable, replacement: Callable, *context: Any) -> Callable:
 def _save(
     original: Callable,
     engine: Any,
-    grid: Grid,
+    grid: ShardGrid,
     writes: tuple[bool, bool],
     *args: Any,
     **kwargs: Any,
 ) -> Any:
     arguments = inspect.signature(original).bind(*args, **kwargs).arguments
-    looks.end(looks.begin(engine.module, looks.Look.SHARED))
+    wait_read(Access.SHARED, engine.module)
     is_writer = dist.get_rank() == grid.ranks[0]
     if engine.use_node_local_storage():
         is_writer = _wait_first_in_folder(Path(arguments["save_dir"]), grid)
@@ -67,9 +68,9 @@ def _save(
     return original(**arguments)
 
 
-def _wait_first_in_folder(folder: Path, grid: Grid) -> bool:
+def _wait_first_in_folder(folder: Path, grid: ShardGrid) -> bool:
     """Returns whether no earlier machine has the same `folder`. Collective."""
-    cluster = grid.coordinator.cluster
+    cluster = grid.cluster
     folder.mkdir(parents=True, exist_ok=True)
     own = folder / f".lasgd-{os.urandom(8).hex()}"
     own.touch()
@@ -80,11 +81,11 @@ def _wait_first_in_folder(folder: Path, grid: Grid) -> bool:
     return next(rank for rank in grid.ranks if names[rank] in present) == cluster.rank
 
 
-def _wait_gathered(state: dict[str, Any], grid: Grid) -> list[Tensor]:
+def _wait_gathered(state: dict[str, Any], grid: ShardGrid) -> list[Tensor]:
     """Returns the serialized `state` of each rank of the column. Collective."""
     file = io.BytesIO()
     torch.save(state, file)
-    sizes = grid.coordinator.cluster.wait_gathered("a client state", file.tell(), int)
+    sizes = grid.cluster.wait_gathered("a client state", file.tell(), int)
     states = []
     for machine, rank in enumerate(grid.ranks):
         content = bytearray(file.getvalue()) if rank == dist.get_rank() else bytearray(sizes[rank])

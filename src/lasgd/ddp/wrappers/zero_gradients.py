@@ -16,10 +16,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from lasgd.ddp.choice.equalizing import wait_mean
-from lasgd.ddp.interception.attributes import replace
-from lasgd.ddp.wrappers.shards import ShardReduction, current_grid
+from lasgd.ddp.wrappers.shards import ShardedModel, current_grid
 from lasgd.system import devices
+from lasgd.system.replacements import ZERO_STEPS
 
 Memory = dict[tuple[int, int], Tensor]
 """Tensors by their address and size. Holding them keeps an address from being used again."""
@@ -43,11 +42,11 @@ class ZeroGradients:
     """The gradients of one ZeRO optimizer on this rank."""
 
     def __init__(
-        self, engine: Any, reduction: ShardReduction, read_partitions: Callable[[], Sequence[Any]]
+        self, engine: Any, wrapped: ShardedModel, read_partitions: Callable[[], Sequence[Any]]
     ):
         """`read_partitions` returns the flat master weights of each parameter group."""
         self._zero = zero = engine.optimizer
-        self._reduction = reduction
+        self._wrapped = wrapped
         self._read_partitions = read_partitions
         self._is_offloaded = engine.zero_cpu_offload()
         self._exchanged: Memory = {}  # as of the end of the latest backward pass
@@ -55,21 +54,21 @@ class ZeroGradients:
         self._unsent: list[Tensor] = []
         self._stream: Any = None  # on which ZeRO completes the unsent gradients
         self._is_ending = False
-        reduction.grid.before_gradient_read.append(weakref.WeakMethod(self.wait_mean))
-        replace(zero, "independent_gradient_partition_epilogue", self._ending)
+        wrapped.grid.before_gradient_read.append(weakref.WeakMethod(self.wait_mean))
+        ZERO_STEPS.wrap(zero, "independent_gradient_partition_epilogue", self._ending)
         if self._is_offloaded:
             return
         if engine.zero_optimization_stage() == 3:
-            replace(zero, "partition_grads", self._partitioning)
+            ZERO_STEPS.wrap(zero, "partition_grads", self._partitioning)
         elif engine.gradient_accumulation_steps() == 1:  # earlier micro-batches are added later
-            replace(zero, "copy_grads_in_partition", self._copying)
-            replace(zero, "reduce_ipg_grads", self._reducing)
+            ZERO_STEPS.wrap(zero, "copy_grads_in_partition", self._copying)
+            ZERO_STEPS.wrap(zero, "reduce_ipg_grads", self._reducing)
 
     def read(self) -> Iterator[Tensor]:
         """Yields the gradients of this rank's partitions, which ZeRO has not yet clipped."""
         if self._is_offloaded:
             # ZeRO is copying them to the host.
-            torch.get_device_module(self._reduction.device).synchronize()
+            torch.get_device_module(self._wrapped.device).synchronize()
             yield from (each.grad for group in self._read_partitions() for each in group)
             return
         for group in self._zero.averaged_gradients.values():
@@ -77,16 +76,13 @@ class ZeroGradients:
 
     def wait_mean(self) -> None:
         """Replaces the gradients with their mean, unless the run is averaged. Collective."""
-        reduction = self._reduction
+        wrapped = self._wrapped
         remaining = [each for each in self.read() if _locate(each) not in self._exchanged]
-        if reduction.is_averaged or not remaining:
+        if wrapped.is_averaged or not remaining:
             return
         self._exchanged |= _by_address(remaining)
-        if self._is_compressed:
-            reduction.submit(remaining)
-            reduction.coordinator.safe.wait()
-        else:
-            wait_mean(remaining, reduction.grid, keeps_dtype=True)
+        wrapped.submit(remaining)
+        wrapped.safe_state.wait()
         if self._is_offloaded:
             # ZeRO has already taken a norm for each parameter, and uses the sum of their squares.
             norms = self._zero.norm_for_param_grads.values()
@@ -99,13 +95,9 @@ class ZeroGradients:
         self._exchanged = {}
 
     @property
-    def _is_compressed(self) -> bool:
-        return self._reduction.is_compressed and bool(self._reduction.coordinator.safe.codec)
-
-    @property
     def _sends_early(self) -> bool:
         is_last = self._zero.is_gradient_accumulation_boundary  # an attribute in older releases
-        return self._is_compressed and (is_last() if callable(is_last) else is_last)
+        return self._wrapped.is_compressed and (is_last() if callable(is_last) else is_last)
 
     def _partitioning(self, original: Callable) -> Callable:
         """Sends a bucket of stage 3, to which ZeRO has added the earlier micro-batches."""
@@ -146,7 +138,7 @@ class ZeroGradients:
             original(*args, **kwargs)
             gradients, self._unsent = self._unsent, []
             if gradients:
-                with devices.use_stream(self._reduction.device, self._stream):
+                with devices.use_stream(self._wrapped.device, self._stream):
                     self._submit(gradients)
             if self._is_ending:  # ZeRO reads the gradients after this last bucket
                 self._wait_sent()
@@ -165,12 +157,12 @@ class ZeroGradients:
 
     def _submit(self, gradients: Sequence[Tensor]) -> None:
         self._sent |= _by_address(gradients)
-        self._reduction.submit(gradients)
+        self._wrapped.submit(gradients)
 
     def _wait_sent(self) -> None:
         if self._sent:
-            with self._reduction.coordinator.timer.waiting():
-                self._reduction.coordinator.safe.wait()
+            with self._wrapped.run.timer.waiting():
+                self._wrapped.safe_state.wait()
 
 
 def _locate(tensor: Tensor) -> tuple[int, int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import ExitStack
 from itertools import starmap
 from typing import Any
 
@@ -11,18 +12,19 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from lasgd.ddp.interception.attributes import replace
-from lasgd.ddp.pauses import looks
-from lasgd.ddp.wrappers.shards import Grid, current_grid
+from lasgd.ddp.pauses.model_reads import Access
+from lasgd.ddp.wrappers.shard_grid import ShardGrid
+from lasgd.ddp.wrappers.shards import current_grid, reading
+from lasgd.system.replacements import ZERO_ACCESS
 
 
 def install(deepspeed: Any) -> None:
     """Replaces the parts of ZeRO-3 that assume a group of all ranks."""
     kind = deepspeed.zero.GatheredParameters
-    replace(kind, "__init__", lambda own: functools.partialmethod(_construct, own))
-    replace(kind, "__enter__", lambda own: functools.partialmethod(_enter, own))
-    replace(kind, "__exit__", lambda own: functools.partialmethod(_exit, own))
-    replace(deepspeed.comm, "broadcast", lambda own: functools.partial(_broadcast, own))
+    ZERO_ACCESS.wrap(kind, "__init__", lambda own: functools.partialmethod(_construct, own))
+    ZERO_ACCESS.wrap(kind, "__enter__", lambda own: functools.partialmethod(_enter, own))
+    ZERO_ACCESS.wrap(kind, "__exit__", lambda own: functools.partialmethod(_exit, own))
+    ZERO_ACCESS.wrap(deepspeed.comm, "broadcast", lambda own: functools.partial(_broadcast, own))
 
 
 def _broadcast(
@@ -46,11 +48,11 @@ def _construct(
     """Divides the `modifier_rank` into a machine, and a rank within each machine."""
     grid = current_grid()
     gathered.lasgd_machine = 0
-    gathered.lasgd_look = None
+    gathered.lasgd_read = ExitStack()
     if grid and modifier_rank:
         params = [params] if isinstance(params, Tensor) else list(params)
         if _select(params, grid):
-            nodes = grid.coordinator.cluster.nodes
+            nodes = grid.cluster.nodes
             node = next(node for node in nodes if modifier_rank in node)
             gathered.lasgd_machine = nodes.index(node)
             modifier_rank = node.index(modifier_rank)
@@ -60,8 +62,9 @@ def _construct(
 def _enter(gathered: Any, original: Callable) -> Any:
     grid = current_grid()
     parameters = _select(gathered.params, grid) if grid and gathered.enabled else []
-    # The look lasts until the exit, because the partitions must not change in between.
-    gathered.lasgd_look = looks.begin(None, looks.Look.SHARED) if parameters else None
+    # The read lasts until the exit, because the partitions must not change in between.
+    if parameters:
+        gathered.lasgd_read.enter_context(reading(Access.SHARED))
     result = original(gathered)
     for parameter in parameters:
         # With one partition, ZeRO gathers nothing, and every write would be kept.
@@ -72,13 +75,13 @@ def _enter(gathered: Any, original: Callable) -> Any:
 
 def _exit(gathered: Any, original: Callable, *exception: Any) -> None:
     """Gives the other machines what the `modifier_rank` wrote, and undoes their own writes."""
-    looks.end(gathered.lasgd_look)
+    gathered.lasgd_read.close()
     grid = current_grid()
     if not (grid and gathered.enabled and gathered.src_rank is not None and exception[0] is None):
         return original(gathered, *exception)
     shards = [each.ds_tensor for each in _select(gathered.params, grid)]
     machine = gathered.lasgd_machine
-    if grid.coordinator.has_equal_replicas or not shards:
+    if grid.run.models.have_equal_replicas or not shards:
         original(gathered, *exception)
         return grid.wait_first_machine(shards, machine)
 
@@ -99,7 +102,7 @@ def _exit(gathered: Any, original: Callable, *exception: Any) -> None:
         grid.wait_first_machine(written, machine)
 
 
-def _select(parameters: Any, grid: Grid) -> list[Any]:
+def _select(parameters: Any, grid: ShardGrid) -> list[Any]:
     """Returns the parameters that are partitioned within the machine."""
     return [
         each for each in parameters if grid.is_row(getattr(each, "ds_process_group", None), "zero")

@@ -31,7 +31,7 @@ from torch.optim import Optimizer
 
 from lasgd.averaging.interface.status import RankRequestFlags
 from lasgd.averaging.model.replica import Replica
-from lasgd.averaging.optimizer.step_hooks import wrap_closure
+from lasgd.averaging.optimizer.step_hooks import Order, StepStage, add_stage, remove_stage
 from lasgd.averaging.tensors.flat_layout import real_view
 from lasgd.averaging.tensors.fragment_views import FragmentViews
 from lasgd.averaging.update_rule.families import RMSPROP, Family, family_of
@@ -49,7 +49,7 @@ LR_DECAY = 0.9
 this factor per step."""
 
 
-class DriftCorrection(RunComponent):
+class DriftCorrection(RunComponent, StepStage):
     """Corrects the gradients of SGD and Adam-like optimizers.
 
     The control variate h takes as much memory as the optimizers' parameters. Only the communicator
@@ -60,22 +60,20 @@ class DriftCorrection(RunComponent):
     def __init__(
         self, optimizers: Sequence[Optimizer], replica: Replica, weighting: ShardWeighting
     ):
-        """Registers the optimizer hooks.
-
-        Create the HyperparameterOverride first, so that these hooks see the local learning rates.
-        """
+        """Adds itself to the optimizers' steps, where it sees the local learning rates."""
         self._replica = replica
         self._weighting = weighting
         self._families = {optimizer: family_of(optimizer) for optimizer in optimizers}
         self._states: dict[Tensor, tuple[Tensor, float]] = {}  # h and lr of each parameter
         self._first_step: int | None = None  # the step that allocates h
-        hook: Any = torch.compiler.disable(self._before_step)
-        self._handles = [optimizer.register_step_pre_hook(hook) for optimizer in optimizers]
+        self._lr_scale: float | None = None  # of the current step, if that is corrected
+        for optimizer in optimizers:
+            add_stage(optimizer, Order.DRIFT_CORRECTION, self)
 
     def close(self) -> None:
         """Removes the optimizer hooks and frees the memory."""
-        for handle in self._handles:
-            handle.remove()
+        for optimizer in self._families:
+            remove_stage(optimizer, self)
         self._states = {}
 
     def reset(self) -> None:
@@ -104,23 +102,18 @@ class DriftCorrection(RunComponent):
                 drift.mul_(GAIN / (lr * cycle_steps))
                 variate_rows.add_(drift.to(variate_rows))
 
-    def _before_step(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
-        if not self._weighting.is_enabled:
-            return None
-        lr_scale = self._weighting.scale(self._replica.counters.rank)
-
-        def correct_after(closure: Callable[[], Any]) -> Any:
-            loss = closure()
-            self._correct(optimizer, lr_scale)
-            return loss
-
-        # With a closure, the gradients do not exist until it has run.
-        has_closure = any(map(callable, (kwargs.get("closure"), *args[1:2])))
+    def before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+        """Corrects the gradients, if they exist yet."""
+        self._lr_scale = None
+        if self._weighting.is_enabled:
+            self._lr_scale = self._weighting.scale(self._replica.counters.rank)
         if not has_closure:
-            self._correct(optimizer, lr_scale)
-        return wrap_closure(args, kwargs, correct_after)
+            self.after_closure(optimizer)
+
+    def after_closure(self, optimizer: Optimizer) -> None:
+        """Corrects the gradients."""
+        if self._lr_scale is not None:
+            self._correct(optimizer, self._lr_scale)
 
     @torch.no_grad()
     def _correct(self, optimizer: Optimizer, lr_scale: float) -> None:

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 from lasgd.averaging.agreement.lifecycle import LifecyclePhase
 from lasgd.averaging.averager import Averager
 from lasgd.averaging.interface.status import Health, IntervalCallback, RankCounters
-from lasgd.averaging.optimizer.step_hooks import OptimizerHooks
+from lasgd.averaging.optimizer.local_steps import LocalSteps
 from lasgd.averaging.round_options import RuleOptions
 from lasgd.elastic.data.batch_iterator import BatchIterator, LoopPosition
 from lasgd.elastic.data.seeding import RunSeeds, reseed_after_resume
@@ -60,7 +60,7 @@ class TrainingRun:
     instead, because this class is not stable.
     """
 
-    HOOKS = OptimizerHooks
+    LOCAL_STEPS = LocalSteps
     ENDING = RunEnding
 
     @staticmethod
@@ -115,7 +115,7 @@ class TrainingRun:
         averager.timer.record_with(self._record_interval)
         self.peer_stats = self._rounds.peer_stats
         self._create_components()
-        self._hooks = self.HOOKS(
+        self._local_steps = self.LOCAL_STEPS(
             plan.optimizers, self._before_step, self._after_step, averager.write_monitor
         )
 
@@ -345,7 +345,7 @@ class TrainingRun:
     def batches[Batch](self, loader: Iterable[Batch]) -> Iterator[Batch]:
         """Implements `Averaging.batches`."""
         self._checks.begin_loop()
-        return self._seeds.iterate(self._hooks.iterate(self.loop.batches(loader)))
+        return self._seeds.iterate(self._local_steps.iterate(self.loop.batches(loader)))
 
     def epochs(self, n: int) -> Iterator[int]:
         """Implements `Averaging.epochs`."""
@@ -359,7 +359,7 @@ class TrainingRun:
         """Implements `Averaging.step_boundary`."""
         if self.is_closed:
             return
-        ran_no_hooks = self._hooks.boundary()
+        ran_no_hooks = self._local_steps.boundary()
         if ran_no_hooks and self.averager.override is not None:
             self.averager.override.count_manual_step()
 
@@ -393,7 +393,7 @@ class TrainingRun:
             return
         self._poll()
 
-        self.averager.after_step(skipped, self._hooks.is_in_use)
+        self.averager.after_step(skipped, self._local_steps.is_in_use)
         self._log_notes()
         self._parent.step_done()
         self._rounds.trained_parameters.step_done()
@@ -422,7 +422,7 @@ class TrainingRun:
         Raises PeerError if a round times out, and warns if all loops ended before the budget was
         used.
         """
-        self._hooks.end_step()
+        self._local_steps.end_step()
         self._serve_joining_ranks()
         self.ending.wait_finished()
         self.mean.restore_final_average()
@@ -443,7 +443,7 @@ class TrainingRun:
         self._checks.close()
         self.loop.close()
         self._seeds.close()
-        self._hooks.remove()
+        self._local_steps.remove()
         for component in self.components:
             component.close()
         self.averager.close(reason)

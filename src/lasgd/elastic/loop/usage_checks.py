@@ -17,10 +17,10 @@ from torch.optim import Optimizer
 
 from lasgd.averaging.averager import Averager
 from lasgd.averaging.interface.status import RankCounters, RankMetricField
-from lasgd.averaging.optimizer.step_hooks import CopySafeHook
 from lasgd.elastic.loop.run_plan import RunPlan
 from lasgd.elastic.monitoring.stats import RankStatusHistory
 from lasgd.errors import ConfigurationError, format_ranks
+from lasgd.system.module_hooks import CopySafeHook
 from lasgd.system.torch_distributed import count_default_collectives
 
 

@@ -26,7 +26,7 @@ from lasgd.averaging.agreement.lifecycle import RunLifecycle
 from lasgd.averaging.communicator import BackgroundThread
 from lasgd.averaging.interface.status import RankStatusField
 from lasgd.averaging.model.replica import Replica
-from lasgd.averaging.optimizer.step_hooks import optimizer_parameters
+from lasgd.averaging.optimizer.inspection import optimizer_parameters
 from lasgd.averaging.tensors.model_reader import ModelReader
 from lasgd.elastic.lighthouse.lease import MAX_EVICTION_S
 from lasgd.elastic.monitoring.component import RunComponent

@@ -28,8 +28,8 @@ from torch.optim import Optimizer
 from lasgd.algorithms.registry import Algorithm
 from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
+from lasgd.averaging.optimizer.inspection import clear_state
 from lasgd.averaging.optimizer.override import HyperparameterOverride
-from lasgd.averaging.optimizer.step_hooks import clear_state
 from lasgd.elastic.progress.shared_state import SharedRunState
 from lasgd.lab.emulation.cluster.compute_models import StepTimes
 from lasgd.lab.emulation.cluster.network_model import NetworkModel
@@ -153,5 +153,5 @@ def adapt_optimizers(
         algorithm.outer_momentum,
         on_clipping=counters.record_clipping,
     )
-    replica.set_outer_momentum(override.outer_momentum_of)
+    replica.outer.use_momenta(override.outer_momentum_of)
     return override

@@ -21,6 +21,7 @@ from wrapt import register_post_import_hook
 
 from lasgd.errors import LasgdError
 from lasgd.launcher.sync.listings import RENAMES_FILE, STORE_NAME, read_stat
+from lasgd.system.replacements import FOLDER_ACCESS
 from lasgd.system.threads import TrainingThread
 
 REMEDY = (
@@ -112,7 +113,7 @@ class FolderAccess:
 
         if isinstance(owner, ModuleType):
             observed.__module__ = owner.__name__  # where pickle looks for it
-        setattr(owner, name, observed)
+        FOLDER_ACCESS.assign(owner, name, observed)
 
     def _locate_in_training(self, path: object) -> str | None:
         return locate(self._root, path) if self._thread and self._thread.is_calling else None

@@ -30,6 +30,7 @@ from lasgd.launcher.processes.progress_file import ProgressFile, progress_path
 from lasgd.launcher.processes.rank_main import ERROR_FILE, exit_immediately, record_error
 from lasgd.network.backend.rank_environment import Launch
 from lasgd.system.launcher_protocol import announce_process
+from lasgd.system.replacements import EXCEPTIONS, PROCESS_GROUPS, SAVES
 
 INITIALIZED_FILE = "initialized"
 REFUSAL_FILE = "refusal"
@@ -58,7 +59,9 @@ NOT_DISTRIBUTED = (
 def install() -> None:
     """Installs the exception hook, and the other hooks once PyTorch has been imported."""
     if launch := Launch.from_environment():
-        sys.excepthook = functools.partial(_on_exception, launch, sys.excepthook)
+        EXCEPTIONS.wrap(
+            sys, "excepthook", lambda own: functools.partial(_on_exception, launch, own)
+        )
         register_post_import_hook(functools.partial(_ProgramHooks, launch), "torch")
         patching.install()
 
@@ -80,8 +83,8 @@ class _ProgramHooks:
             register_optimizer_step_pre_hook(
                 torch._disable_dynamo(functools.partial(self._count_step))
             )
-            torch.save = self._wrap_save(torch.save)
-            subprocess.Popen.__init__ = self._wrap_popen(subprocess.Popen.__init__)
+            SAVES.wrap(torch, "save", self._wrap_save)
+            SAVES.wrap(subprocess.Popen, "__init__", self._wrap_popen)
         if launch.sync:
             refuse = functools.partial(_refuse, launch)
             published_ns = Path(launch.folder, PUBLISHED_FILE).stat().st_ctime_ns
@@ -93,9 +96,9 @@ class _ProgramHooks:
         if dist.is_available():
             self._original = dist.init_process_group
             replacement = functools.wraps(self._original)(functools.partial(self._initialize))
-            _replace(dist, "init_process_group", replacement)
-            _replace(dist.distributed_c10d, "init_process_group", replacement)
-            _replace(dist, "get_backend", self._get_backend)
+            PROCESS_GROUPS.assign(dist, "init_process_group", replacement)
+            PROCESS_GROUPS.assign(dist.distributed_c10d, "init_process_group", replacement)
+            PROCESS_GROUPS.assign(dist, "get_backend", self._get_backend)
             if launch.relay:
                 from lasgd.network.backend import functions
 
@@ -184,11 +187,6 @@ class _ProgramHooks:
             return original(*args, **kwargs)
 
         return save
-
-
-def _replace(module: Any, name: str, replacement: Any) -> None:
-    if hasattr(module, name):
-        setattr(module, name, replacement)
 
 
 def _is_rank() -> bool:

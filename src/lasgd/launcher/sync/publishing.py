@@ -43,7 +43,7 @@ def adopt(inventory: Inventory, commit: Commit) -> None:
 
 def _rescue(inventory: Inventory, dropped: Listing, chosen: Listing) -> None:
     """Sets aside the files of a dropped version that only the store has."""
-    aside = _find_place(inventory)
+    aside = _find_site(inventory)
     chosen_objects = objects_of(chosen)
     for path, entry in dropped.items():
         is_visible = inventory.find(path, read_stat(inventory.root / path)) == entry
@@ -125,7 +125,7 @@ def _stage(inventory: Inventory, entries: Listing, staging: Path) -> dict[str, P
 
 def _take_out(inventory: Inventory, unwanted: dict[str, Stat], manifest: Manifest) -> None:
     """Deletes the files whose very content the program has deleted, and sets the others aside."""
-    aside = _find_place(inventory)
+    aside = _find_site(inventory)
     deleted = set(manifest.deleted)
     deleted_paths = {path for path, _ in deleted}  # no other file needs to be read
     for path in sorted(unwanted, reverse=True):  # a folder comes after its contents
@@ -141,7 +141,7 @@ def _take_out(inventory: Inventory, unwanted: dict[str, Stat], manifest: Manifes
     _announce(inventory, aside)
 
 
-def _find_place(inventory: Inventory) -> Path:
+def _find_site(inventory: Inventory) -> Path:
     places = (inventory.store.folder / SET_ASIDE / str(number) for number in itertools.count(1))
     return next(place for place in places if not place.exists())
 

@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
+from lasgd.system.replacements import PROCESS_GROUPS
+
 BACKEND = "lasgd"
 
 _MODULES = (
@@ -75,7 +77,7 @@ def _replace(name: str, replacement: Callable, group_argument: str = "") -> None
 
     for module in map(sys.modules.get, _MODULES):
         if getattr(module, name, None) is original:
-            setattr(module, name, dispatch)
+            PROCESS_GROUPS.assign(module, name, dispatch)
 
 
 def _is_launched(group: Any) -> bool:
