@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from statistics import fmean
 
 from census.runs import ROWS, geometric_mean
+from ddp.trainers import FAR_ROUND_TRIP_S, compare
 from lasgd.errors import format_count
 from shared.cost_blocks import bytes_per_parameter
 from shared.ddp_blocks import TRAINER_LABELS, imagenet_values, measured
@@ -13,7 +14,8 @@ from shared.reporting import Result
 
 def headlines(results: Mapping[str, Result]) -> str:
     """Lists the headline figures, each with a link to its method."""
-    items = [describe(results) for describe in (_imagenet, _trainers, _more_machines, _memory)]
+    topics = (_imagenet, _trainers, _latency, _more_machines, _memory)
+    items = [describe(results) for describe in topics]
     return "".join(paragraph("-", *item).replace("\n", "\n  ").rstrip(" ") for item in items)
 
 
@@ -43,9 +45,29 @@ def _trainers(results: Mapping[str, Result]) -> list[str]:
 
     return [
         "**[Unedited trainers](docs/results/users.md#ddp-programs) on two hosts, where an",
-        "all-reduce takes ten steps:** timm, TRL, Lightning and diffusers run at",
+        "all-reduce takes ten steps:** without latency, timm, TRL, Lightning and diffusers run at",
         f"{spread('speed')} times the speed of DDP on an unlimited link. A step is worth",
         f"{spread('efficiency')} steps of DDP.",
+    ]
+
+
+def _latency(results: Mapping[str, Result]) -> list[str]:
+    """Describes the same trainers on a link with latency, and compares TRL with one machine."""
+    runs = results["ddp_trainers"]["figures"]["runs"]
+    far_runs = [run for run in runs.values() if run["part"] == "far"]
+    speeds = []
+    for run in far_runs:
+        _, (speed,) = compare([run], runs)
+        speeds.append(speed)
+    forecasts = results["ddp_forecast"]["figures"]["runs"]
+    trl, padded = forecasts["trl"], forecasts["trl, padded"]
+    return [
+        "**Latency can halve that speed.** At a round trip of",
+        f"{1000 * FAR_ROUND_TRIP_S:.0f} ms, it is {value_range(speeds, 2)} (one seed). TRL waits",
+        f"for {trl['collectives']:.0f} collectives of its own per step, and is then [slower on two",
+        "machines than on one](docs/results/users.md#the-forecast-of-the-self-test), at",
+        f"{trl['measured']:.2f} times the throughput. With steps that are {padded['padding_s']:g}",
+        f"s longer, two machines reach {padded['measured']:.2f} times that of one.",
     ]
 
 
@@ -57,7 +79,7 @@ def _more_machines(results: Mapping[str, Result]) -> list[str]:
     values = measured(results["ddp_sharded"])
     fsdp, zero = (values[f"{name}, four hosts: efficiency"]["value"] for name in ("fsdp", "zero3"))
     return [
-        "**More machines lose more.** With such a link, a step of",
+        "**More machines lose more.** Where an all-reduce takes ten steps, a step of",
         f"[{len(two)} simulated tasks](docs/results/census.md) is on average worth",
         f"{geometric_mean(two.values()):.2f} steps of DDP on two machines, and",
         f"{geometric_mean(eight.values()):.2f} on eight, where the worst task has",
