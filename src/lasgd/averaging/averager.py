@@ -141,7 +141,7 @@ class Averager:
         self.override = self._create_override(model) if adapts_steps else None
         self._probes = self._create_probes() if self._has_peers else []
         self._description = ""
-        self._has_suspected_game = False
+        self._may_be_adversarial = False
         self._describe_rule(Conditions(group.world_size, group.world_size))
         # ComputeGradient and StepOptimizer in turn, from `start` on.
         self._request: Request | None = None
@@ -255,8 +255,8 @@ class Averager:
             self.override.follow_corrections()
             lr_scale = self.override.lr_scale
             objectives = self.override.objectives
-            if (objectives.has_several or objectives.doubt) and not self._has_suspected_game:
-                self._has_suspected_game = is_due = True
+            if (objectives.has_several or objectives.doubt) and not self._may_be_adversarial:
+                self._may_be_adversarial = is_due = True
         counters.record_training(lr_scale, sum(len(each.state) for each in self.optimizers))
         if is_due:
             self._describe_rule(self.conditions())

@@ -1,7 +1,7 @@
-"""Finds out whether a program's backward passes could hide a game from objectives.py.
+"""Finds out whether a program's backward passes could hide adversarial training.
 
-The gradients of a game are not those of one loss. If nothing is reversed, each player must be kept
-from the gradient of the other's loss. That leaves one of these traces in the autograd graph:
+Its gradients are not those of one loss. If nothing is reversed, each network must be kept from the
+gradient of the other's loss. That leaves one of these traces in the autograd graph:
 
 - The passes reach different parameters, as with `detach`, `inputs` or `requires_grad_`.
 - A gradient flows through a layer whose weight gets none.
@@ -25,7 +25,7 @@ from lasgd.system.threads import is_in_backward
 from lasgd.system.torch_distributed import is_dtensor
 
 FIRST_STEPS = 16
-"""All of these steps are examined, which span a turn of each player. Later ones are examined if
+"""All of these steps are examined, which span a turn of each network. Later ones are examined if
 their number is a power of two."""
 INPUTS_POSITION = 3
 """Among the arguments that follow the roots of a pass."""
@@ -38,7 +38,7 @@ class GraphProbe:
 
     def __init__(self, optimizers: Sequence[Optimizer]):
         self.doubt = ""
-        """Why the program may be a game. Once set, it stays."""
+        """Why the training may be adversarial. Once set, it stays."""
         parameters = list(optimizer_parameters(optimizers))
         self._own = set(map(id, parameters))
         # The graph of a sharded model has gathered parameters in place of the optimizer's.

@@ -28,9 +28,9 @@ WATCHED_PARAMETERS = 8
 class ObjectiveMonitor:
     """Detects that some optimizers follow several objectives, as those of a GAN do.
 
-    Outer momentum is derived for the descent on one objective. The gradients of a game also rotate
-    around its equilibrium, and momentum turns that rotation into a growing oscillation. Source: G.
-    Gidel et al., "Negative Momentum for Improved Game Dynamics", arXiv 1807.04740.
+    Outer momentum is derived for the descent on one objective. In adversarial training, the
+    gradients also rotate around an equilibrium, and momentum turns that into a growing oscillation.
+    Source: G. Gidel et al., "Negative Momentum for Improved Game Dynamics", arXiv 1807.04740.
 
     These facts show several objectives. They follow from the program's code, so all ranks find
     them.
@@ -40,9 +40,9 @@ class ObjectiveMonitor:
     - Only some groups maximize.
     - The program reverses a gradient (reversals.py).
 
-    Other games show none of them. In the ablation, Adam bears the outer momentum in a game, and
-    RMSprop does not. So only an optimizer with little momentum of its own is left unchanged if its
-    passes could hide a game (graphs.py).
+    Other adversarial programs show none of them. In the ablation, a GAN bears the outer momentum
+    with Adam, but not with RMSprop. So only an optimizer with little momentum of its own is left
+    unchanged if its backward passes could hide a second objective (graphs.py).
     """
 
     def __init__(self, optimizers: Sequence[Optimizer]):
@@ -94,7 +94,7 @@ class ObjectiveMonitor:
     def _judge(self, steps: int) -> None:
         self._reversals.end()
         is_reversed = self._reversals.has_found()
-        # A reversal may grow from zero, so the probe looks before steps 1, 2, 4, 8 and so on.
+        # A reversal may grow from zero, so the probe runs before steps 1, 2, 4, 8 and so on.
         if (steps + 1).bit_count() == 1 and not is_reversed:
             self._reversals.begin()
         self.has_several = is_reversed or self._take_turns() or self._has_both_directions()

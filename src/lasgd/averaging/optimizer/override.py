@@ -137,21 +137,21 @@ class HyperparameterOverride(StepStage):
         return family.momentum == "sum" and not family.is_normalized
 
     @property
-    def _is_game(self) -> bool:
+    def _is_adversarial(self) -> bool:
         """Whether several objectives rule out outer momentum, unless the user has chosen it."""
         return self.objectives.has_several and self._outer_momentum is None
 
     def _family_of(self, optimizer: Optimizer, group: Hyperparameters) -> families.Family:
         """Returns the family by which a group steps, which is UNCHANGED if that is safer."""
-        # The longer steps of a known game could make a single objective unstable.
-        may_be_game = self.objectives.doubt and self._outer_momentum is None
-        if may_be_game and has_little_momentum(group):
+        # The longer steps of known adversarial training could make a single objective unstable.
+        may_be_adversarial = self.objectives.doubt and self._outer_momentum is None
+        if may_be_adversarial and has_little_momentum(group):
             return families.UNCHANGED
         return self._families[optimizer]
 
     def outer_momentum_of(self, parameter: Tensor) -> float:
         """Returns the outer momentum of a parameter's group, or 0 if it has none. Thread-safe."""
-        if self._is_game:  # which an optimizer that has not stepped since does not know yet
+        if self._is_adversarial:  # which an optimizer that has not stepped since does not know yet
             return 0.0
         found = self._find_group(parameter)
         if found is None:
@@ -184,10 +184,10 @@ class HyperparameterOverride(StepStage):
                 own_family = self._family_of(optimizer, group)
                 changes = describe_update(own_family, group, own)
                 if own_family is not family:
-                    changes += f", because {self.objectives.doubt}, as in a game"
+                    changes += f", because {self.objectives.doubt}, as in a GAN"
                 descriptions.append(f"{type(optimizer).__name__} with {changes}")
         description = "; ".join(dict.fromkeys(descriptions))
-        if self._is_game:
+        if self._is_adversarial:
             description += ", because the optimizers follow several objectives"
         return description
 
@@ -323,7 +323,7 @@ class HyperparameterOverride(StepStage):
         optimizer, index = key
         if key not in self._low_precision:
             self._low_precision[key] = has_low_precision(optimizer.param_groups[index])
-        if self._is_game:
+        if self._is_adversarial:
             conditions = conditions._replace(outer_momentum=0.0)
         if conditions.outer_momentum is None:
             conditions = conditions._replace(outer_momentum=self._outer_momentum)

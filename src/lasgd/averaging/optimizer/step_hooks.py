@@ -22,6 +22,7 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 
 class Order(IntEnum):
@@ -78,7 +79,13 @@ def remove_stage(optimizer: Optimizer, stage: StepStage) -> None:
 def keep_innermost(optimizer: Optimizer) -> None:
     """Lets the pre hooks that the program has registered since the latest step run before ours."""
     if hooks := _find_hooks(optimizer):
-        optimizer._optimizer_step_pre_hooks.move_to_end(hooks.pre_hook.id)
+        _move(hooks.pre_hook, is_last=True)
+
+
+def _move(hook: RemovableHandle, is_last: bool) -> None:
+    """Makes a hook run after all others of its kind, or before them."""
+    registered: Any = hook.hooks_dict_ref()
+    registered.move_to_end(hook.id, last=is_last)
 
 
 def _find_hooks(optimizer: Optimizer) -> _StepHooks | None:
@@ -96,7 +103,7 @@ class _StepHooks:
         before_step.lasgd_hooks = self
         self.pre_hook = optimizer.register_step_pre_hook(before_step)
         self.post_hook = optimizer.register_step_post_hook(uncompiled(self._after_step))
-        optimizer._optimizer_step_post_hooks.move_to_end(self.post_hook.id, last=False)
+        _move(self.post_hook, is_last=False)
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
         stages = list(self.stages)

@@ -2,7 +2,7 @@
 
 Every rank holds the latest mean with the same bits, in every wire format, so the ranks only have to
 agree on a round. No round can complete while one communicator rests, and each rests until its own
-ranks have moved on. A rank that looks late thus finds the mean that the first rank has taken.
+ranks have moved on. A rank that pauses late thus finds the mean that the first rank has taken.
 
 A pause is named by its position, the number of passes before it. A rank's *sources* are the ranks
 whose means make up its model, and it is their *client*. Usually that is only the rank itself. A
@@ -187,7 +187,7 @@ class Agreement:
         return rank in self._left or self._peers.messenger.link(name).has_exited
 
     def serve_late_clients(self) -> None:
-        """Sends the held mean to the clients that may still look, before this rank leaves."""
+        """Sends the held mean to the clients that may still pause, before this rank leaves."""
         held = self._means.get(self._peers.rank, HeldMean()).position
 
         def find_late() -> list[int]:

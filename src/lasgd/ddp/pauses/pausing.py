@@ -140,7 +140,7 @@ class Pauses:
         self.reads.defer(action)
 
     def report_other_thread(self) -> None:
-        """Says that a look has got no pause, since it may run beside a step. Thread-safe."""
+        """Says that a read has got no pause, since it may run beside a step. Thread-safe."""
         if not self._has_mean:
             self._report("it does so on another thread than the one that trains")
 
@@ -157,8 +157,8 @@ class Pauses:
     def wait_mean(self, is_shared: bool) -> None:
         """Gives the model the mean, unless it has it.
 
-        If the look `is_shared` by the ranks of a sharded model, they also renew what they have
-        gathered. That is a collective, which a rank that looks alone must not begin.
+        If the read `is_shared` by the ranks of a sharded model, they also renew what they have
+        gathered. That is a collective, which a rank that reads alone must not begin.
         """
         now = self.now
         if self._taken_at != now and self._wait_taken():

@@ -209,8 +209,6 @@ class _ShardedModule:
             if "_lasgd_hooks" in vars(module):
                 module.reshard()  # pyright: ignore[reportCallIssue]
 
-    renew_gathered = reshard
-
     @torch._disable_dynamo
     def _before_forward(self, *_: Any) -> None:
         # Activation checkpointing repeats forward passes within the backward pass.
@@ -265,7 +263,7 @@ class _ShardedModule:
     def _wait_registered(self, entries: Sequence[Any]) -> ShardedModel:
         shards = [entry.sharded_param for entry in entries]
         wrapped = ShardedModel(self._grid, self, self._modules, shards)
-        wrapped.adapter = weakref.ref(self)
+        wrapped.drop_gathered = weakref.WeakMethod(self.reshard)
         trained = set(shards)
         wrapped.frozen = [each for each in self.read_shards() if each not in trained]
         wrapped.first_forward_s = self._forward_s

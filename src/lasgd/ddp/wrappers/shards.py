@@ -138,7 +138,8 @@ class ShardedModel(WrappedModel):
         self.has_program_hook = False
         self.frozen: list[Tensor] = []
         """This rank's part of the model's other weights."""
-        self.adapter: weakref.ref[Any] | None = None
+        self.drop_gathered: weakref.WeakMethod | None = None
+        """What makes the library forget the weights that it has gathered from the shards."""
         self._comparison: GradientComparison | None = None
         self._is_check_due = False
         self._distributing_passes = 0  # in a row
@@ -174,8 +175,8 @@ class ShardedModel(WrappedModel):
 
     def renew_gathered(self) -> None:
         """Makes the adapter drop what it has gathered."""
-        if self.adapter is not None and (adapter := self.adapter()):
-            adapter.renew_gathered()
+        if self.drop_gathered and (drop := self.drop_gathered()):
+            drop()
 
     def compare_gradients(self, parameters: Mapping[Tensor, Tensor]) -> None:
         """Looks for unlike data in the gradients of the values of `parameters`, by their keys.

@@ -97,7 +97,7 @@ class ZeroGradients:
     @property
     def _sends_early(self) -> bool:
         is_last = self._zero.is_gradient_accumulation_boundary  # an attribute in older releases
-        return self._wrapped.is_compressed and (is_last() if callable(is_last) else is_last)
+        return self._wrapped.is_compressed and bool(is_last() if callable(is_last) else is_last)
 
     def _partitioning(self, original: Callable) -> Callable:
         """Sends a bucket of stage 3, to which ZeRO has added the earlier micro-batches."""

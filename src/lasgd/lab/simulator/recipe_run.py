@@ -13,13 +13,13 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from lasgd.algorithms import registry
 from lasgd.averaging.agreement.run_state import EndReason
+from lasgd.averaging.model.replica import Replica
 from lasgd.averaging.tensors.flat_layout import FlatLayout
 from lasgd.elastic.data.sampler import ElasticSampler
 from lasgd.elastic.recording.rank_reports import RankReport, build_record, rank_record
@@ -77,7 +77,7 @@ class ShardBatches:
 # The mean of the replicas and their consensus distance
 
 
-def shared_model(replicas: Sequence[Any]) -> Tensor:
+def shared_model(replicas: Sequence[Replica]) -> Tensor:
     """Returns the averaged parameters to evaluate, (D,), valid until the simulation continues."""
     latest = replicas[0].latest_mean
     # The mean of the replicas would also hold progress that compression has not sent yet.
@@ -86,7 +86,7 @@ def shared_model(replicas: Sequence[Any]) -> Tensor:
     return mean_replica(replicas)
 
 
-def mean_replica(replicas: Sequence[Any]) -> Tensor:
+def mean_replica(replicas: Sequence[Replica]) -> Tensor:
     """Returns the mean parameter vector of the replicas that are free of NaN and Inf.
 
     If there is no such replica, it returns the parameters of the first replica.
@@ -97,7 +97,7 @@ def mean_replica(replicas: Sequence[Any]) -> Tensor:
     return _mean(finite)
 
 
-def consensus_distance(replicas: Sequence[Any]) -> float:
+def consensus_distance(replicas: Sequence[Replica]) -> float:
     """Returns the RMS distance of the finite replicas from their mean, or NaN if none is finite."""
     finite = _finite_replicas(replicas)
     if not finite:
@@ -107,11 +107,11 @@ def consensus_distance(replicas: Sequence[Any]) -> float:
     return math.sqrt(math.fsum(squares) / len(squares))
 
 
-def _finite_replicas(replicas: Sequence[Any]) -> list[Any]:
+def _finite_replicas(replicas: Sequence[Replica]) -> list[Replica]:
     return [replica for replica in replicas if torch.isfinite(replica.parameters()).all()]
 
 
-def _mean(replicas: Sequence[Any]) -> Tensor:
+def _mean(replicas: Sequence[Replica]) -> Tensor:
     first = replicas[0].parameters()
     total = first.to(torch.float64, copy=True)
     for replica in replicas[1:]:  # one at a time, because `parameters` returns a copy
