@@ -14,6 +14,8 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
 import lasgd
+from lasgd.averaging.averager import AveragerStats
+from lasgd.averaging.interface.status import Health
 from lasgd.averaging.model.recovery import PersistenceTest
 from lasgd.ddp.checks.unlike_data import GradientComparison
 from lasgd.ddp.choice.decision import Choice
@@ -128,14 +130,15 @@ def test_a_blocking_collective_of_the_program_is_timed_until_it_is_complete(monk
     [
         ([(0.0, 0.1, 0.0, 0.0)] * 2, [90, 10, 0, 0, 0], ""),
         ([(0.0, 0.3, 0.0, 0.0)] * 2, [70, 30, 0, 0, 0], "Accumulate"),
-        ([(0.4, 0.0, 0.4, 0.0)] * 2, [60, 0, 40, 0, 0], "Evaluate and save less"),
+        ([(0.4, 0.0, 0.4, 0.0)] * 2, [60, 0, 40, 0, 0], "a single pause"),
         (
             [(0.6, 0.0, 0.0, 0.0), (0.0, 0.0, 0.0, 0.0)],
             [70, 0, 0, 30, 0],
             "of rank 4 is the slowest",
         ),
         ([(0.0, 0.0, 0.0, 0.1), (0.0, 0.0, 0.0, 0.7)], [60, 0, 0, 30, 10], "of rank 0 is the slow"),
-        ([(0.0, 0.0, 0.0, 0.5)] * 2, [50, 0, 0, 0, 50], "Log less often"),
+        ([(0.0, 0.0, 0.0, 0.5)] * 2, [50, 0, 0, 0, 50], "log less often"),
+        ([(0.3, 0.0, 0.0, 0.0), (0.2, 0.0, 0.0, 0.0)], [75, 0, 0, 25, 0], "late in turn"),
     ],
 )
 def test_the_time_is_divided_by_its_causes_and_a_large_one_gets_its_remedy(nodes, shares, remedy):
@@ -147,6 +150,55 @@ def test_the_time_is_divided_by_its_causes_and_a_large_one_gets_its_remedy(nodes
     line, _, remedies = monitor.describe_time().partition("). ")
     assert list(map(int, re.findall(r"(\d+) %", line))) == shares
     assert remedy in remedies and bool(remedy) == bool(remedies)
+
+
+def test_only_a_run_that_has_paused_repeatedly_is_told_to_pause_less_often():
+    monitor = Monitor([[0], [1]], is_speaker=False)
+    paused = [IterationTimes(1.0, 0.5, "averaged", Overheads(pauses_s=0.5))] * 2
+    monitor.add_times(paused)
+    assert "less often" not in monitor.describe_time()
+    monitor.add_times(paused)
+    assert "read the model less often" in monitor.describe_time()
+
+
+@pytest.mark.parametrize(
+    ("scaler_s", "program_s", "blames_scaler"),
+    [(0.5, 0.0, True), (0.4, 0.1, True), (0.1, 0.4, False)],
+)
+def test_the_advice_on_collectives_concerns_those_that_took_the_time(
+    scaler_s, program_s, blames_scaler
+):
+    monitor = Monitor([[0], [1]], is_speaker=False)
+    monitor.begin_averaging(mock.Mock(), has_scaler=True)
+    times = IterationTimes(1.0, scaler_s, "averaged", Overheads(collectives_s=program_s))
+    monitor.add_times([times] * 2)
+    _, _, remedies = monitor.describe_time().partition("). ")
+    assert ("GradScaler" in remedies) == blames_scaler
+    assert ("metrics" in remedies) != blames_scaler
+
+
+@pytest.mark.parametrize(
+    ("health", "steps", "drifts", "distance", "expected"),
+    [
+        (Health.HEALTHY, 100, {0: 1.0}, 0.012, "1.2 % of the mean (healthy"),
+        (Health.WRITTEN, 100, {0: 1.0}, 0.012, "1.2 % of the mean (healthy"),
+        (Health.HEALTHY, 100, {0: 1.0}, 1.23, "120 % of the mean (large"),
+        (Health.HEALTHY, 5, {0: 1.0}, 0.012, "(too early"),
+        (Health.HEALTHY, 100, {}, 0.0, "(too early"),
+        (Health.DIVERGED, 100, {0: 1.0}, 0.012, "(unhealthy: this rank diverged"),
+        (Health.NOT_FINITE, 5, {}, 0.0, "(unhealthy: this rank held NaN"),
+    ],
+)
+def test_the_distance_has_the_verdict_of_the_divergence_detector(
+    health, steps, drifts, distance, expected
+):
+    averager = mock.Mock()
+    averager.stats.return_value = AveragerStats("int8", 8.0, 2.0, 1.0, distance, 0)
+    averager.replica.recovery = SimpleNamespace(reason=health, drifts=drifts)
+    averager.counters.local_steps = steps
+    monitor = Monitor([[0], [1]], is_speaker=False)
+    monitor.begin_averaging(averager, has_scaler=False)
+    assert expected in monitor.stats().summary
 
 
 def test_an_iteration_has_a_pass_of_each_wrapper():

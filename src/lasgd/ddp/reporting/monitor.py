@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from lasgd.averaging.averager import Averager
+from lasgd.averaging.interface.status import Health
+from lasgd.averaging.model.recovery import MAX_RELATIVE_DRIFT, WARM_UP_STEPS
 from lasgd.ddp.ranks.reports import IterationTimes, Overheads
 from lasgd.errors import format_count
 from lasgd.system.output import format_duration, report
@@ -26,12 +28,19 @@ MAX_OVERHEAD = 0.2
 """Anything but computing that takes this share of the time gets its remedy."""
 REMEDIES = {
     "rounds": "Accumulate gradients, so that a step does more work",
-    "pauses": "Evaluate and save less often",
-    "slower ranks": "The machine of rank {slowest} is the slowest. If it evaluates or saves alone, "
-    "do that less often, and otherwise replace it",
-    "collectives": "Each of those waits for the network. Log less often, turn off metrics that are "
-    "gathered in every step, or use machines that are closer together",
+    "pauses": "Evaluate, save or otherwise read the model less often",
+    "one pause": "That was a single pause, which had to wait for the slowest rank and for the mean",
+    "slowest machine": "The machine of rank {slowest} is the slowest. If it evaluates or saves "
+    "alone, do that less often. Otherwise, check its data loader and its device",
+    "all machines": "Every machine waits, so they are late in turn, or the link's latency is long. "
+    "Make the batches equally expensive, or accumulate gradients",
+    "collectives": "Each of those waits for the network. If they gather metrics, log less often. "
+    "If they share a gradient norm that is only logged, read it after the step. Otherwise, use "
+    "machines that are closer together",
+    "scaler": "The GradScaler makes each step wait for the network. Train in bfloat16 without it, "
+    "or use machines that are closer together",
 }
+"""The advice for each cause that `TimeAccount.find_causes` can name."""
 
 
 @dataclass
@@ -76,6 +85,7 @@ class TimeAccount:
         self.collectives = 0
         """The program's calls that span machines."""
         self.has_scaler = False
+        self._paused_iterations = 0
         self._totals_s = np.zeros((nodes, 2 + len(Overheads._fields)))
 
     def add_collective(self) -> None:
@@ -85,23 +95,78 @@ class TimeAccount:
     def add(self, times: Sequence[IterationTimes]) -> None:
         """Adds one iteration of all nodes."""
         self.iterations += 1
+        self._paused_iterations += any(each.overheads.pauses_s for each in times)
         self._totals_s += [(each.duration_s, each.wait_s, *each.overheads) for each in times]
 
-    def read_shares(self) -> tuple[dict[str, float], int]:
-        """Returns the share of "computing" and of each key of REMEDIES, and the slowest node."""
-        duration_s, wait_s, rounds_s, pauses_s, collectives_s = self._totals_s.T  # (nodes,)
-        blocked_s = wait_s - pauses_s + collectives_s
-        # What even the slowest node waits is the network's. A GradScaler's all-reduce is a wait.
-        network_s = (blocked_s if self.has_scaler else collectives_s).min()
+    @property
+    def slowest_node(self) -> int:
+        """The index of the node that has waited least for the others."""
+        return int(self._read_blocked_s().argmin())
+
+    def read_shares(self) -> dict[str, float]:
+        """Returns the shares of computing, rounds, pauses, slower ranks and collectives."""
+        duration_s, _, rounds_s, pauses_s, _ = self._totals_s.T  # (nodes,)
+        network_s = self._read_network_s()
         spent_s = {
             "rounds": rounds_s.mean(),
             "pauses": pauses_s.mean(),
-            "slower ranks": blocked_s.mean() - network_s,
+            "slower ranks": self._read_blocked_s().mean() - network_s,
             "collectives": network_s,
         }
         total_s = max(duration_s.mean(), sum(spent_s.values()), 1e-9)
         shares = {name: max(0.0, float(each / total_s)) for name, each in spent_s.items()}
-        return {"computing": max(0.0, 1 - sum(shares.values()))} | shares, int(blocked_s.argmin())
+        return {"computing": max(0.0, 1 - sum(shares.values()))} | shares
+
+    def find_causes(self) -> list[str]:
+        """Returns the main cause of each share of at least MAX_OVERHEAD, as a key of REMEDIES."""
+        blocked_s = self._read_blocked_s()
+        network_s = self._read_network_s()
+        # A faster machine in place of the slowest would not shorten what that one waits itself.
+        for_slowest_s = blocked_s.mean() - blocked_s.min()
+        in_turn_s = blocked_s.min() - network_s
+        program_s = self._read_collectives_s().min()
+        scaler_s = network_s - program_s
+        causes = {
+            "rounds": "rounds",
+            "pauses": "pauses" if self._paused_iterations > 1 else "one pause",
+            "slower ranks": "slowest machine" if for_slowest_s > in_turn_s else "all machines",
+            "collectives": "scaler" if scaler_s > program_s else "collectives",
+        }
+        shares = self.read_shares()
+        return [cause for name, cause in causes.items() if shares[name] >= MAX_OVERHEAD]
+
+    def _read_collectives_s(self) -> np.ndarray:
+        *_, collectives_s = self._totals_s.T
+        return collectives_s
+
+    def _read_blocked_s(self) -> np.ndarray:
+        """Returns how long each node has waited outside of pauses."""
+        _, wait_s, _, pauses_s, collectives_s = self._totals_s.T
+        return wait_s - pauses_s + collectives_s
+
+    def _read_network_s(self) -> float:
+        """Returns what even the slowest node has waited in collectives, which is the network's."""
+        if self.has_scaler:  # its all-reduce is timed as a wait of the backward pass
+            return self._read_blocked_s().min()
+        return self._read_collectives_s().min()
+
+
+def judge_distance(averager: Averager, relative_distance: float) -> str:
+    """Says whether a replica's distance from the mean is healthy. Thread-safe.
+
+    No distance is right for all runs, because it depends on the learning rate and the staleness.
+    The verdict is therefore that of the divergence detector, which judges its growth.
+    """
+    recovery = averager.replica.recovery
+    health = recovery.reason
+    if health in (Health.DIVERGED, Health.NOT_FINITE):
+        return f"unhealthy: this rank {health.description}, and is being reset"
+    if not recovery.drifts or averager.counters.local_steps <= WARM_UP_STEPS:
+        return "too early to judge"
+    # The detector would reset a rank that had come this far suddenly.
+    if relative_distance > MAX_RELATIVE_DRIFT:
+        return "large: lower the learning rate if the loss does not fall"
+    return "healthy: no divergence detected"
 
 
 class Monitor:
@@ -233,9 +298,11 @@ class Monitor:
             stats.distance = own.distance
             stats.relative_distance = own.relative_distance
             stats.sent_bytes += own.sent_bytes
+            percent = float(f"{100 * stats.relative_distance:.2g}")  # 120, and not 1.2e+02
+            verdict = judge_distance(averager, stats.relative_distance)
             state = (
                 f"averaging in {own.wire} with a staleness of {stats.staleness_steps:.1f} steps, "
-                f"weights within {100 * stats.relative_distance:.2g} % of the mean, "
+                f"weights within {percent:g} % of the mean ({verdict}), "
                 f"{stats.sent_bytes / 1e6:,.1f} MB sent"
             )
         stats.summary = (
@@ -247,7 +314,7 @@ class Monitor:
 
     def describe_time(self) -> str:
         """Says where the time of the averaged steps has gone, and what would save much of it."""
-        shares, _ = self.account.read_shares()
+        shares = self.account.read_shares()
         computing, rounds, pauses, slower, calls = (f"{100 * n:.0f} %" for n in shares.values())
         per_step = self.account.collectives / max(1, self.totals.averaged_steps)
         scaler = ", and that of its GradScaler" if self.account.has_scaler else ""
@@ -260,9 +327,8 @@ class Monitor:
         return ". ".join([line, *self._find_remedies()])
 
     def _find_remedies(self) -> list[str]:
-        shares, slowest = self.account.read_shares()
-        large = [remedy for name, remedy in REMEDIES.items() if shares[name] >= MAX_OVERHEAD]
-        return [remedy.format(slowest=self._nodes[slowest][0]) for remedy in large]
+        slowest = self._nodes[self.account.slowest_node][0]
+        return [REMEDIES[cause].format(slowest=slowest) for cause in self.account.find_causes()]
 
     def describe_run(self) -> str:
         """Returns the last line."""
