@@ -1,74 +1,68 @@
-"""Compares the messages that the troubleshooting page quotes with those in the source."""
+"""Compares the messages that the manual quotes with those in the source."""
 
 import ast
+import importlib
 import re
 from collections.abc import Iterator
+from pathlib import Path
 
 from documents import ROOT, text_of
 
 VARIABLE = "..."
 """Stands for the text that varies, in a quote and in a message of the source."""
 MIN_WORDS = 4
-"""Shorter strings are names, keys and parts of messages."""
+"""A shorter message only passes on a text that was written elsewhere."""
 
-PARTS = (
-    "Under averaging, gradients, training losses",
-    "from the mean weights, with the first machine's optimizer state",
-    "it has other parameters",
-    "its outlines are too large",
-    "a rank that pauses",
-    "its masks and bounds",
-    "after ... backward passes,",
-    "at a learning rate of",
-    "elements (shape checksum",
-    "creates a new wrapper",
-)
-"""Strings that are only printed within a message that is quoted."""
+TROUBLESHOOTING = "docs/how-to/troubleshooting.md"
+PAGES = (TROUBLESHOOTING, "docs/how-to/ddp.md", "docs/reference/drop-in-details.md")
 
 
-def first_column(text: str) -> list[str]:
-    """Returns the code spans in the first column of the tables of messages in `text`."""
-    tables = re.findall(r"^\| (?:message|line)\b.*\n((?:\|.*\n)+)", text, re.MULTILINE)
+def quotes(page: str) -> list[str]:
+    """Returns the code spans in the first column of a page's tables of messages."""
+    tables = re.findall(r"^\| message\b.*\n((?:\|.*\n)+)", text_of(page), re.MULTILINE)
     cells = re.findall(r"^\| (.*?) \|", "".join(tables), re.MULTILINE)
     return re.findall(r"`([^`]+)`", "\n".join(cells))
 
 
-def strings(node: ast.AST) -> Iterator[str]:
-    """Yields the string literals below `node`, except docstrings."""
+def render(node: ast.expr, constants: dict[str, object]) -> str:
+    """Returns the text of a message, with the `constants` of its module filled in."""
     match node:
-        case ast.Expr(value=ast.Constant()):
-            pass
         case ast.Constant(value=str(text)):
-            yield text
+            return text
         case ast.JoinedStr(values=parts):
-            yield "".join(
-                str(part.value) if isinstance(part, ast.Constant) else VARIABLE for part in parts
-            )
+            return "".join(render(part, constants) for part in parts)
+        case ast.FormattedValue(value=value):
+            return render(value, constants)
+        case ast.Name(id=name) if isinstance(constants.get(name), str):
+            return str(constants[name])
         case _:
-            for child in ast.iter_child_nodes(node):
-                yield from strings(child)
+            return VARIABLE
 
 
-def quotes() -> list[str]:
-    """The guide has the lines of a normal run, and the troubleshooting page has all others."""
-    pages = text_of("docs/how-to/troubleshooting.md") + text_of("docs/how-to/ddp.md")
-    return first_column(pages)
+def raised_messages(path: Path) -> Iterator[str]:
+    """Yields the message of each `raise SomeError(message)` in a module."""
+    name = ".".join(path.relative_to(ROOT / "src").with_suffix("").parts)
+    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        match node:
+            case ast.Raise(exc=ast.Call(ast.Name(kind), [message, *_])) if kind.endswith("Error"):
+                yield render(message, vars(importlib.import_module(name)))
 
 
-def test_every_message_of_the_drop_in_is_explained():
+def test_every_error_that_the_drop_in_raises_is_explained():
     messages = [
-        text
+        message
         for path in sorted((ROOT / "src/lasgd/ddp").rglob("*.py"))
-        for text in strings(ast.parse(path.read_text("utf-8")))
-        if len(text.replace(VARIABLE, "").split()) >= MIN_WORDS
+        for message in raised_messages(path)
+        if len(message.replace(VARIABLE, "").split()) >= MIN_WORDS
     ]
-    known = [*quotes(), *PARTS]
-    missing = [text for text in messages if not any(quote in text for quote in known)]
-    assert messages and missing == [], "quote these in docs/how-to/troubleshooting.md"
+    known = quotes(TROUBLESHOOTING)
+    missing = [message for message in messages if not any(quote in message for quote in known)]
+    assert messages and missing == [], f"explain these in {TROUBLESHOOTING}"
 
 
 def test_every_quoted_message_is_in_the_source():
     source = "".join(path.read_text("utf-8") for path in (ROOT / "src").rglob("*.py"))
     source = re.sub(r'"\n *f?"', "", source)  # joins split literals
     source = re.sub(r"\{[^{}\n]*\}", VARIABLE, source)
-    assert quotes() and [quote for quote in quotes() if quote not in source] == []
+    quoted = [quote for page in PAGES for quote in quotes(page)]
+    assert quoted and [quote for quote in quoted if quote not in source] == []
