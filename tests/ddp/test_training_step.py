@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
+from lasgd.ddp.choice.decision import Event
 from lasgd.ddp.program.optimizer_watch import OptimizerWatch
 from lasgd.ddp.program.wrapped_models import WrappedModel, WrappedModels
 from lasgd.ddp.ranks.call_log import CallLog
@@ -34,14 +35,29 @@ def test_a_closure_that_raises_ends_the_step_so_that_a_save_can_pause(training):
     assert not training.watch.is_stepping
 
 
-def test_only_the_wrappers_optimizers_get_a_pair_of_hooks_until_the_end(training):
+def test_only_the_steps_of_the_wrappers_optimizers_count_and_none_gets_a_hook(training):
     own, other = torch.optim.SGD(training.weights), torch.optim.SGD([torch.ones(1)])
     for optimizer in (own, other) * 2:
         optimizer.step()
-    assert training.watch.count_steps(own) == 2 and not other._optimizer_step_pre_hooks
-    assert len(own._optimizer_step_pre_hooks) == len(own._optimizer_step_post_hooks) == 1
-    training.step.close()
+    assert list(map(training.watch.count_steps, (own, other))) == [2, 0]
     assert not own._optimizer_step_pre_hooks and not own._optimizer_step_post_hooks
+
+
+def test_the_hooks_of_the_program_are_a_part_of_the_step(training):
+    optimizer = torch.optim.SGD(training.weights)
+    seen = []
+    optimizer.register_step_pre_hook(lambda *_: seen.append(training.watch.is_in_step))
+    optimizer.register_step_post_hook(lambda *_: seen.append(training.watch.is_in_step))
+    optimizer.step()
+    assert seen == [True, True] and not training.watch.is_in_step
+
+
+def test_an_averaging_that_has_failed_to_begin_leaves_nothing_behind(training):
+    (model,) = training.step.run.models
+    model.is_averaged = True
+    training.watch.begin_averaging([])
+    training.step.switch.move(Event.CHANGE)
+    assert not model.is_averaged and not training.watch.is_averaging
 
 
 def test_an_optimizer_that_is_initialized_again_is_still_observed(training):

@@ -1,7 +1,7 @@
 """The drop-in: replacements for DDP, FSDP2 and DeepSpeed that do not wait for a slow network.
 
-Start with training/step.py, which follows one training step. Control runs down this list, and only
-values travel back:
+Start with training/step.py, which follows one training step. Each folder calls only those below
+it in this list:
 
     __main__        `python -m lasgd.ddp`, which gives the wrappers to an unedited program
     patching        installs them; `bootstrap/` repeats that in child processes
@@ -12,7 +12,7 @@ values travel back:
     marking/        keeps the program's collectives of its local shards right
     clipping/       gives its gradient norms the size that they have under DDP
     program/        its models and its optimizers
-    checks/         take the facts of all machines, and return a verdict
+    checks/         take facts, and return why averaging would be wrong
     choice/         the table of legal moves, and the times that cause them
     reporting/      the statistics, the printed lines and the run folder
     ranks/          the machines, their link, and the statuses that they exchange

@@ -166,7 +166,8 @@ MODEL_READS = Replacement(
 )
 MEMORY_RELEASE = Replacement(
     "while the drop-in averages",
-    "After the last wrapper has been deleted, the averaging ends and frees its memory there.",
+    "After the last wrapper has been deleted, the averaging ends and frees its memory there. Only "
+    "then is `__getattr__` replaced.",
     {"torch.cuda and the other devices": "empty_cache", "nn.Module": "__getattr__"},
 )
 

@@ -3,7 +3,13 @@
 import pytest
 import torch
 
-from lasgd.averaging.optimizer.step_hooks import Order, StepStage, add_stage, remove_stage
+from lasgd.averaging.optimizer.step_hooks import (
+    Order,
+    StepStage,
+    add_global_stage,
+    add_stage,
+    remove_stage,
+)
 
 
 class Recorded(StepStage):
@@ -21,16 +27,18 @@ def test_the_order_is_the_documented_one_whenever_stages_and_hooks_were_added(op
     events = []
     optimizer.register_step_post_hook(lambda *_: events.append("post hook"))
     add_stage(optimizer, Order.LOCAL_STEP, Recorded("local", events))
-    add_stage(optimizer, Order.WATCH, Recorded("watch", events))
+    add_stage(optimizer, Order.HYPERPARAMETERS, Recorded("rates", events))
     optimizer.register_step_pre_hook(lambda *_: events.append("pre hook"))
     optimizer.step()
     events.clear()
+    remove = add_global_stage(Recorded("global", events))
     optimizer.step(lambda: events.append("closure"))
+    remove()
     assert events == [
-        *("pre hook", "watch before_step", "local before_step"),
-        *("local before_closure", "watch before_closure", "closure"),
-        *("watch after_closure", "local after_closure"),
-        *("local after_step", "watch after_step", "post hook"),
+        *("global before_step", "pre hook", "rates before_step", "local before_step"),
+        *("local before_closure", "rates before_closure", "global before_closure", "closure"),
+        *("global after_closure", "rates after_closure", "local after_closure"),
+        *("rates after_step", "local after_step", "post hook", "global after_step"),
     ]
 
 

@@ -6,8 +6,12 @@
         the program's closure
         `after_closure`         in order
         the update
-    `after_step`                in order, except that WATCH comes last
+    `after_step`                in order
     the program's post hooks
+
+The drop-in is never given the optimizers. Its stage (ddp/training/step.py) therefore runs in
+PyTorch's global hooks, and encloses all of the above. An optimizer that is not averaged thus has no
+hook of its own.
 
 If `step` calls `super().step`, PyTorch runs the hooks of both: pre, pre, post, post. If it raises,
 no post hook runs. A stage must bear both.
@@ -22,14 +26,18 @@ from typing import Any
 
 import torch
 from torch.optim import Optimizer
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 from torch.utils.hooks import RemovableHandle
+
+Register = Callable[[Any], RemovableHandle]
 
 
 class Order(IntEnum):
-    """All stages of a step."""
+    """The stages of an averaged optimizer's step."""
 
-    WATCH = auto()
-    """The drop-in notes that an optimizer is stepping (ddp/checks/optimizers.py)."""
     HYPERPARAMETERS = auto()
     """The local learning rate, momentum and weight decay take effect (override.py)."""
     OVERWRITE_PROBE = auto()
@@ -41,10 +49,14 @@ class Order(IntEnum):
 
 
 class StepStage:
-    """One part of what lasgd does around `optimizer.step()`. Each method does nothing here."""
+    """One part of what lasgd does around `optimizer.step()`. By default, it does nothing."""
 
     def before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
         """Called when a step begins. With a closure, its gradients do not exist yet."""
+
+    def concerns(self, optimizer: Optimizer) -> bool:
+        """Returns whether the other methods are called in the step that has just begun."""
+        return True
 
     def before_closure(self, optimizer: Optimizer) -> None:
         """Called when the optimizer is about to run the program's closure."""
@@ -61,7 +73,10 @@ class StepStage:
 
 def add_stage(optimizer: Optimizer, order: Order, stage: StepStage) -> None:
     """Runs `stage` in each step of the optimizer, unless it does so already."""
-    hooks = _find_hooks(optimizer) or _StepHooks(optimizer)
+    hooks = _find_hooks(optimizer)
+    if hooks is None:
+        hooks = _StepHooks(optimizer.register_step_pre_hook, optimizer.register_step_post_hook)
+        _move(hooks.post_hook, is_last=False)
     if stage not in hooks.stages:
         stages = hooks.stages | {stage: order}
         hooks.stages = {each: stages[each] for each in sorted(stages, key=stages.__getitem__)}
@@ -72,8 +87,14 @@ def remove_stage(optimizer: Optimizer, stage: StepStage) -> None:
     if hooks := _find_hooks(optimizer):
         hooks.stages = {each: order for each, order in hooks.stages.items() if each is not stage}
         if not hooks.stages:
-            hooks.pre_hook.remove()
-            hooks.post_hook.remove()
+            hooks.remove()
+
+
+def add_global_stage(stage: StepStage) -> Callable[[], None]:
+    """Runs `stage` around the steps of all optimizers. Returns a function that reverts this."""
+    hooks = _StepHooks(register_optimizer_step_pre_hook, register_optimizer_step_post_hook)
+    hooks.stages = {stage: 0}
+    return hooks.remove
 
 
 def keep_innermost(optimizer: Optimizer) -> None:
@@ -94,21 +115,27 @@ def _find_hooks(optimizer: Optimizer) -> _StepHooks | None:
 
 
 class _StepHooks:
-    def __init__(self, optimizer: Optimizer):
-        self.stages: dict[StepStage, Order] = {}
+    def __init__(self, register_pre: Register, register_post: Register):
+        self.stages: dict[StepStage, int] = {}
         """It is replaced instead of changed, because a stage may add or remove stages."""
         # Stages use clocks and locks, and would cause a recompilation for every learning rate.
         uncompiled: Any = torch.compiler.disable
         before_step = uncompiled(self._before_step)
         before_step.lasgd_hooks = self
-        self.pre_hook = optimizer.register_step_pre_hook(before_step)
-        self.post_hook = optimizer.register_step_post_hook(uncompiled(self._after_step))
-        _move(self.post_hook, is_last=False)
+        self.pre_hook = register_pre(before_step)
+        self.post_hook = register_post(uncompiled(self._after_step))
+
+    def remove(self) -> None:
+        self.pre_hook.remove()
+        self.post_hook.remove()
 
     def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        has_closure = any(map(callable, (*args[1:], kwargs.get("closure"))))
         stages = list(self.stages)
         for stage in stages:
-            stage.before_step(optimizer, any(map(callable, (*args[1:], kwargs.get("closure")))))
+            stage.before_step(optimizer, has_closure)
+        if not (has_closure and any(stage.concerns(optimizer) for stage in stages)):
+            return args, kwargs
         run = functools.partial(self._run_closure, optimizer, stages)
         if callable(kwargs.get("closure")):
             return args, kwargs | {"closure": functools.partial(run, kwargs["closure"])}
@@ -128,11 +155,10 @@ class _StepHooks:
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         keep_innermost(optimizer)
-        stages = sorted(self.stages, key=lambda each: self.stages[each] is Order.WATCH)
-        self._call("after_step", optimizer, stages)
+        self._call("after_step", optimizer, list(self.stages))
 
     @torch._disable_dynamo  # a compiled step would trace the calls around its closure
     def _call(self, method: str, optimizer: Optimizer, stages: list[StepStage]) -> None:
         for stage in stages:
-            if stage in self.stages:
+            if stage in self.stages and stage.concerns(optimizer):
                 getattr(stage, method)(optimizer)

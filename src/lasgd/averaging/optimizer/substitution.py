@@ -1,7 +1,7 @@
 """Puts other values into an optimizer's parameter groups for the duration of one step.
 
 Nothing else in lasgd writes a hyperparameter of the program, so its schedulers, logs and
-checkpoints always see its own values.
+checkpoints see its own values between two steps.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ class CollectiveWatch:
         self._communicating = weakref.WeakSet[Optimizer]()
         self._count = 0  # of the collectives that are not the optimizer's
         self._is_in_step = False
-        self._closures = 0  # the depth of its wrappers, which `super().step` adds to
+        self._closures = 0  # above 1 if `super().step` has wrapped the closure again
 
     def before_step(self, optimizer: Optimizer) -> None:
         """Begins to count, unless `super().step` runs the hooks again."""

@@ -37,7 +37,7 @@ Handler = Callable[[Call], None]
 class CollectiveHooks:
     """Calls its `handlers` before each collective, on the backends of PyTorch and of lasgd.
 
-    Point-to-point messages are no collectives. A process has at most one until its `remove`.
+    Point-to-point messages are no collectives.
     """
 
     def __init__(self) -> None:

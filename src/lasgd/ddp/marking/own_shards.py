@@ -87,6 +87,12 @@ class OwnShards:
         # This lint of custom operators makes a compiled function fail for any tensor subclass.
         LOCAL_SHARDS.wrap(functorch_config, "check_custom_op_aliasing", lambda _: False)
 
+    def close(self) -> None:
+        """Stops handling collectives, because the program has a new default process group."""
+        handlers = self._run.collectives.handlers
+        if self._on_call in handlers:
+            handlers.remove(self._on_call)
+
     def begin_forward(self) -> None:
         """Begins an iteration."""
         self._untraced.begin_forward()

@@ -41,7 +41,7 @@ class CallSite:
         previous, self._latest = self._latest, now
         if previous is None:
             return True
-        if previous.steps == now.steps:  # the weights are those of the previous read
+        if previous.steps == now.steps:  # the model still has what the previous read has got
             return False
         gaps = [new - old for new, old in zip(now.steps, previous.steps, strict=True)]
         if max(gaps) > MAX_STEP_RATIO:

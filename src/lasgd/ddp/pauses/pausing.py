@@ -338,5 +338,5 @@ def _renew_pruned(model: nn.Module) -> None:
     for module in model.modules():
         for hook in module._forward_pre_hooks.values():
             if isinstance(hook, prune.BasePruningMethod):
-                # In place, because `global_unstructured` has collected them before its look.
+                # In place, because `global_unstructured` has collected them before its pause.
                 getattr(module, hook._tensor_name).data.copy_(hook.apply_mask(module))

@@ -15,7 +15,7 @@ from lasgd.system.threads import TrainingThread
 
 
 class RunContext:
-    """Creates the parts, none of which knows the current state."""
+    """Creates the parts. None of them changes the state of the run."""
 
     def __init__(self, cluster: Cluster, timeout_s: float | None):
         """A rank that does not respond ends the run after `timeout_s`, or the group's timeout."""

@@ -69,11 +69,6 @@ class OptimizerWatch:
         self._has_changed_after_pass = False
         self._resumed: Resumed | None = None
 
-    @property
-    def known(self) -> list[Optimizer]:
-        """All optimizers that have a record."""
-        return list(self._records)
-
     def forget_wrappers(self) -> None:
         """Forgets which optimizers are in use, because the program has a new wrapper."""
         self.expect_other_parameters()
@@ -160,6 +155,10 @@ class OptimizerWatch:
         """Whether the latest pass has had no step yet."""
         return self.passes != self._stepped_pass
 
+    def is_wrapped(self, optimizer: Optimizer) -> bool:
+        """Returns whether an optimizer has updated a wrapper in its latest step."""
+        return self._record(optimizer).is_wrapped
+
     def count_steps(self, optimizer: Optimizer) -> int:
         """Returns the steps that an optimizer of the wrappers has taken."""
         return self._record(optimizer).steps
@@ -212,6 +211,7 @@ class OptimizerWatch:
         """Drops the references to the optimizers and parameters of a training that has ended."""
         self.averaged = []
         self.rates.shared.clear()
+        self.rates.after_step()  # in case the last step has raised
 
     def begin_averaging(self, optimizers: list[Optimizer]) -> None:
         """Notes that these optimizers are averaged from now on."""

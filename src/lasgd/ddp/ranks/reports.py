@@ -27,7 +27,7 @@ Signs = tuple[int, Annotated[str, Meta(pattern="^[0-9a-f]{128}$")]]
 Checksums = Sequence[tuple[int, int]]
 """The index and the checksum of each tensor that has changed."""
 Projection = tuple[Count, Count, Annotated[str, Meta(pattern="^[0-9a-f]{1004}$")]]
-"""A pass, a number of parameters, and the projection of their gradients in bfloat16 (norms.py)."""
+"""A pass, a number of parameters, and the projection of their gradients in bfloat16."""
 Kind = Literal["exact", "compressed", "averaged", "switch"]
 
 

@@ -185,9 +185,6 @@ class AveragedState(State):
     def close(self) -> None:
         """Removes the hooks and stops the rounds. The model keeps this rank's weights."""
         self._run.monitor.end_averaging()
-        self._run.optimizers.end_averaging()
-        for model in self._models:
-            model.is_averaged = False
         self._say_first_line()
         self._local_steps.remove()
         self.averager.communicator.close()  # or the end of a pause would let it begin a round

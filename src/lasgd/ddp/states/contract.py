@@ -1,4 +1,4 @@
-"""The interface of the three states of a run. training/step.py calls it, in this order."""
+"""The interface of the three states of a run. Its methods are in the order of a step."""
 
 from __future__ import annotations
 

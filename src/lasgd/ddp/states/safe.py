@@ -14,7 +14,7 @@ from lasgd.ddp.states.gradient_exchange import Exchanges
 
 
 class ExactState(State):
-    """The gradients have DDP's bits. DDP and FSDP2 all-reduce them on their own streams."""
+    """The gradients have DDP's bits. DDP and FSDP2 reduce them without `submit`."""
 
     kind = "exact"
 

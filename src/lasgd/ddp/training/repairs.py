@@ -12,7 +12,7 @@ COMPARED_PASSES = 64
 SUSPECT_PASSES = 8
 """The interval instead, while the program may still hold something that has come to differ."""
 MAX_REPAIRS = 2
-"""One repair may precede the shared learning rates, and a mask may change soon after another."""
+"""The weights may differ once before the ranks share their rates, and again if a mask changes."""
 
 EQUALIZED = "from the mean weights, with the first machine's optimizer state"
 KEEP_DIFFERING = (

@@ -6,26 +6,25 @@
                              switch.py choose the state. The wrapper then reduces the gradients
                              as that state says: exactly, compressed, or only within the machine.
     clip_grad_norm_(...)     `wait_norm_adjusted` returns a norm of DDP's size.
-    optimizer.step()         `before_step` and `after_step` enclose all other stages of
-                             averaging/optimizer/step_hooks.py. While the run is averaged, those
-                             substitute the local hyperparameters, and call `before_step` and
-                             `after_step` of states/averaged.py, which merge the means.
+    optimizer.step()         `before_step` and `after_step` enclose it. While the run is averaged,
+                             the stages of averaging/optimizer/step_hooks.py run in between. They
+                             substitute the local hyperparameters (override.py), and call the
+                             methods of states/averaged.py that merge the means.
     model.eval(), a save     `reading` may pause, and gives the model the mean of the replicas.
 
-All ranks make the same synchronized backward passes, so only there can they change their state.
-One rank may run a forward pass alone, and a GradScaler may skip a step.
+All ranks make the same synchronized backward passes, so within a training they change their state
+there. One rank may run a forward pass alone, and a GradScaler may skip a step. Under ZeRO, all
+ranks call every step, so its wrapper reports that as the backward pass. Averaging also ends with
+its training (coordinator.py), and when the program registers a communication hook.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any
 
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from lasgd.averaging.optimizer import step_hooks
 from lasgd.ddp.checks.unlike_data import GradientComparison
@@ -63,8 +62,7 @@ class TrainingStep(step_hooks.StepStage):
         self._norms = NormExchange(run.cluster, run.lockstep, run.monitor.say, run.thread)
         self._is_timing = False
         self._has_new_pass = False
-        uncompiled: Any = torch.compiler.disable
-        self._global_hook = register_optimizer_step_pre_hook(uncompiled(self._before_any_step))
+        self._remove_stage = step_hooks.add_global_stage(self)
         run.collectives.handlers.append(self._before_collective)
 
     # 1. The forward pass
@@ -74,9 +72,9 @@ class TrainingStep(step_hooks.StepStage):
         self.run.thread.claim()
         self._norms.end_probe()
         if not self._is_timing:
-            self._is_timing = True
             self._on_first_forward(model)
             self.run.timer.restart(model.device)
+            self._is_timing = True
 
     # 2. The backward pass
 
@@ -183,24 +181,23 @@ class TrainingStep(step_hooks.StepStage):
 
     # 4. The optimizer step
 
-    def _before_any_step(self, optimizer: Optimizer, *_: Any) -> None:
-        """Finds the wrappers' optimizers, which a program never shows to its wrappers."""
+    def before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
+        """Begins the step of any optimizer, and finds out whether it updates a wrapper."""
+        optimizers = self.run.optimizers
         self._norms.end_probe()
-        relation = self.run.optimizers.recognize(optimizer)
+        relation = optimizers.recognize(optimizer)
         if relation is Relation.UNRELATED:
-            step_hooks.remove_stage(optimizer, self)
             return
         if relation is Relation.UNEXPECTED:
             # Its step takes no part in the rounds, so it had better begin from the mean.
             self.wait_read(None, Access.ALONE)
-        step_hooks.add_stage(optimizer, step_hooks.Order.WATCH, self)
-        step_hooks.keep_innermost(optimizer)
+        # After the ranks' learning rates have come to differ, all step with those of rank 0.
+        optimizers.rates.before_step(optimizer)
+        optimizers.before_step(optimizer)
 
-    def before_step(self, optimizer: Optimizer, has_closure: bool) -> None:
-        """Begins a step. After a return to a safe state, it may have rank 0's learning rates."""
-        self._norms.end_probe()
-        self.run.optimizers.rates.before_step(optimizer)
-        self.run.optimizers.before_step(optimizer)
+    def concerns(self, optimizer: Optimizer) -> bool:
+        """Returns whether the optimizer updates a wrapper."""
+        return self.run.optimizers.is_wrapped(optimizer)
 
     def before_closure(self, optimizer: Optimizer) -> None:
         """Notes that the program runs. Parts 1 to 3 may now follow, as they do in Lightning."""
@@ -256,7 +253,5 @@ class TrainingStep(step_hooks.StepStage):
     def close(self) -> None:
         """Removes all hooks."""
         self._norms.end_probe()
-        self._global_hook.remove()
-        for optimizer in self.run.optimizers.known:
-            step_hooks.remove_stage(optimizer, self)
+        self._remove_stage()
         self.run.collectives.remove()

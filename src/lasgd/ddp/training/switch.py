@@ -6,6 +6,9 @@ choice/decision.py has the table of legal moves. After each move, the state foll
     SAFE, CHECKING, UNLIKE_DATA    exact or compressed, as choice/safe_state.py says
     TRIAL, AVERAGING               averaged
     FIXED                          exact
+
+After the last wrapper has been deleted, each rank stops averaging on its own. The phase then
+follows with the next wrapper.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ SETTLED_PASSES = 24
 
 
 class Switch:
-    """All ranks call its methods at the same points, and with the same facts."""
+    """All ranks make the same moves at the same points, because they have the same facts."""
 
     def __init__(self, run: RunContext):
         self.state: State = ExactState()
@@ -289,6 +292,10 @@ class Switch:
 
     def stop_averaging(self) -> None:
         """Leaves the averaged state, if the run is in it, and frees its memory."""
+        # These are also set if the averaging has failed to begin.
+        self._run.optimizers.end_averaging()
+        for model in self._run.models:
+            model.is_averaged = False
         if not self.averaged:
             return
         state = self.state
@@ -299,7 +306,7 @@ class Switch:
         gc.collect()
 
     def release(self) -> None:
-        """Drops the references to the tensors of a training that has ended."""
+        """Drops the references to the tensors of a finished training. A finalizer may call it."""
         self._run.optimizers.release()
         self.comparison = None
 

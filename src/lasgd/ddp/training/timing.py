@@ -54,7 +54,7 @@ class Timing:
                 self._run.monitor.add_times(times)
 
     def wait_flushed(self, timeout_s: float | None = None) -> None:
-        """Waits for all statuses so far, of which only the times concern a new averaging."""
+        """Waits for all statuses so far. Only their times are not outdated."""
         for statuses in self._run.lockstep.wait_compared(0, timeout_s):
             self.add_statuses(statuses)
 

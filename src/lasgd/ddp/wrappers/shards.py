@@ -46,6 +46,9 @@ def wait_grid(
             link and the number of machines.
     """
     if dist.group.WORLD not in PROCESS.grids:
+        for grid in PROCESS.grids.values():
+            if grid and grid.own_shards:
+                grid.own_shards.close()
         PROCESS.grids.clear()
         # The program may be creating its model on the meta device.
         with torch.device("cpu"):

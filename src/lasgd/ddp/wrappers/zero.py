@@ -93,7 +93,8 @@ def install(deepspeed: Any) -> None:
 def _reading(original: Callable) -> Callable:
     @functools.wraps(original)
     def read(*args: Any, **kwargs: Any) -> Any:
-        wait_read(Access.ALONE)
+        if not torch.compiler.is_compiling():
+            wait_read(Access.ALONE)
         return original(*args, **kwargs)
 
     return read

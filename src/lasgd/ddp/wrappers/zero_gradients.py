@@ -2,7 +2,8 @@
 
 Compressed gradients leave as soon as ZeRO has reduced their bucket within the machine. The step
 exchanges every partition whose memory has not been exchanged by then. So a release or a
-configuration that keeps its gradients elsewhere loses only the overlap.
+configuration that keeps its gradients elsewhere loses only the overlap. Offloading does, and so
+does gradient accumulation in stages 1 and 2.
 """
 
 from __future__ import annotations
@@ -97,7 +98,13 @@ class ZeroGradients:
     @property
     def _sends_early(self) -> bool:
         is_last = self._zero.is_gradient_accumulation_boundary  # an attribute in older releases
-        return self._wrapped.is_compressed and bool(is_last() if callable(is_last) else is_last)
+        # The state is chosen at ZeRO's step, so this is that of the previous one.
+        is_current = self._wrapped.safe_state is self._wrapped.step.switch.state
+        return (
+            is_current
+            and self._wrapped.is_compressed
+            and bool(is_last() if callable(is_last) else is_last)
+        )
 
     def _partitioning(self, original: Callable) -> Callable:
         """Sends a bucket of stage 3, to which ZeRO has added the earlier micro-batches."""
