@@ -10,10 +10,10 @@ it in this list:
     states/         exact, compressed and averaged
     pauses/         gives the program the mean when it evaluates or saves
     marking/        keeps the program's collectives of its local shards right
-    clipping/       gives its gradient norms the size that they have under DDP
     program/        its models and its optimizers
     checks/         take facts, and return why averaging would be wrong
     choice/         the table of legal moves, and the times that cause them
+    clipping/       gives gradient norms the size that they have under DDP
     reporting/      the statistics, the printed lines and the run folder
     ranks/          the machines, their link, and the statuses that they exchange
     interception/   hooks into PyTorch that several of these need

@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from lasgd.averaging.averager import Averager
 from lasgd.averaging.compression.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
 from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
 from lasgd.averaging.interface.status import RankCounters
@@ -270,7 +271,7 @@ def _background() -> AveragedState:
     return averaged
 
 
-def _averager() -> Any:
+def _averager() -> Averager:
     return _background().averager
 
 
@@ -279,7 +280,7 @@ def observe_rounds(observe: Callable[[], None]) -> None:
     rounds = _averager().communicator.rounds
     wait_mean = rounds.wait_mean
 
-    def wait_and_observe(request: AllReduceMean) -> Any:
+    def wait_and_observe(request: AllReduceMean) -> AllReduceResult:
         mean = wait_mean(request)
         observe()
         return mean

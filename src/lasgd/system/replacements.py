@@ -206,8 +206,7 @@ FSDP_MODULES = Replacement(
     "with FSDP2",
     "lasgd all-reduces between the machines, and gathering a module may be an evaluation.",
     {
-        "each FSDPModule": "set_all_reduce_hook set_gradient_divide_factor "
-        "set_reduce_scatter_divide_factor unshard",
+        "each FSDPModule": "set_all_reduce_hook set_gradient_divide_factor unshard",
         "its state": "_pre_forward",
     },
 )

@@ -140,9 +140,7 @@ class _ShardedModule:
             module.register_load_state_dict_pre_hook(self._before_load)
             FSDP_MODULES.wrap(module, "set_all_reduce_hook", lambda _: self._set_program_hook)
             FSDP_MODULES.wrap(module, "unshard", lambda own: functools.partial(self._unshard, own))
-            # PyTorch has renamed this method.
-            for name in ("set_gradient_divide_factor", "set_reduce_scatter_divide_factor"):
-                FSDP_MODULES.wrap(module, name, lambda _: self._set_divide_factor)
+            FSDP_MODULES.assign(module, "set_gradient_divide_factor", self._set_divide_factor)
 
         # Only the root uses the remaining attributes.
         found = (vars(module).get("_lasgd_hooks") for module in self._modules.modules())

@@ -248,7 +248,7 @@ class TrainingRun:
 
     # Extensions
 
-    def add_component(self, component: RunComponent, before: Any = None) -> None:
+    def add_component(self, component: RunComponent, before: RunComponent | None = None) -> None:
         """Adds a component that starts and ends with the run, last or ahead of `before`."""
         components = self.components
         index = len(components) if before is None else components.index(before)
