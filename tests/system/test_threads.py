@@ -4,6 +4,7 @@ import ast
 import contextlib
 import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -146,3 +147,19 @@ def test_a_finalizer_has_no_calling_thread():
     gc.collect()
     assert answers == [None]
     assert calling_thread() is threading.current_thread()
+
+
+def test_asking_on_another_thread_keeps_nothing_of_the_caller_alive():
+    thread = TrainingThread()
+
+    def ask():
+        tensor = torch.ones(1)
+        assert thread.is_other_calling and thread.read_frame()
+        return weakref.ref(tensor)
+
+    gc.disable()
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            assert pool.submit(ask).result()() is None
+    finally:
+        gc.enable()

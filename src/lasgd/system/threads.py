@@ -97,8 +97,10 @@ def read_other_frames() -> dict[threading.Thread, FrameType]:
 
 
 def _read_frames() -> dict[threading.Thread, FrameType]:
-    frames = sys._current_frames()
-    return {each: frames[each.ident] for each in threading.enumerate() if each.ident in frames}
+    threads = {each.ident: each for each in threading.enumerate()}
+    # No variable may hold the frames. This one is among them, and the reference cycle would keep
+    # the tensors of all callers until the next garbage collection.
+    return {threads[key]: each for key, each in sys._current_frames().items() if key in threads}
 
 
 def call_before_fork(action: Callable[[], None]) -> None:
