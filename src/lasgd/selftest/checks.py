@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from lasgd.averaging.averager import Averager
 from lasgd.averaging.compression.codecs import MAX_INDEX_BITS, MIN_INDEX_BITS, Codec, find_codec
-from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult
+from lasgd.averaging.interface.requests import AllReduceMean, AllReduceResult, FailedResponse
 from lasgd.averaging.interface.status import RankCounters
 from lasgd.averaging.model.replica import Replica
 from lasgd.ddp.states.averaged import AveragedState
@@ -227,6 +227,7 @@ class Checks:
         reasons = set()
 
         def record_round() -> None:
+            assert replica.latest_mean is not None
             means[averager.run_state.round] = _checksum(replica.latest_mean.values)
             if not replica.is_healthy:
                 reasons.add(replica.recovery.reason.description)
@@ -280,7 +281,7 @@ def observe_rounds(observe: Callable[[], None]) -> None:
     rounds = _averager().communicator.rounds
     wait_mean = rounds.wait_mean
 
-    def wait_and_observe(request: AllReduceMean) -> AllReduceResult:
+    def wait_and_observe(request: AllReduceMean) -> AllReduceResult | FailedResponse:
         mean = wait_mean(request)
         observe()
         return mean
