@@ -47,12 +47,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from lasgd.averaging.compression.codecs import (
-    Codec,
-    SparseCodec,
-    ceil_div,
-    tile_size,
-)
+from lasgd.averaging.compression.codecs import Codec, SparseCodec, ceil_div, tile_size
 from lasgd.averaging.compression.coded_update import (
     CodedUpdate,
     apply_scales,

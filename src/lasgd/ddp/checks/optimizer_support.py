@@ -9,10 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.averaging.optimizer.inspection import (
-    has_known_step,
-    optimizer_parameters,
-)
+from lasgd.averaging.optimizer.inspection import has_known_step, optimizer_parameters
 from lasgd.averaging.update_rule import families
 from lasgd.ddp.ranks.reports import MAX_LEAD, Status
 from lasgd.errors import ConfigurationError

@@ -7,9 +7,7 @@ from collections.abc import Callable, Iterable
 
 from torch.optim import Optimizer
 
-from lasgd.averaging.optimizer.inspection import (
-    has_torch_step,
-)
+from lasgd.averaging.optimizer.inspection import has_torch_step
 from lasgd.ddp.ranks.call_log import CallLog
 from lasgd.system.torch_distributed import count_collectives
 

@@ -17,15 +17,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from lasgd.averaging.optimizer.inspection import (
-    find_instances,
-    optimizer_parameters,
-)
-from lasgd.ddp.checks.optimizer_support import (
-    Check,
-    check_support,
-    overlaps,
-)
+from lasgd.averaging.optimizer.inspection import find_instances, optimizer_parameters
+from lasgd.ddp.checks.optimizer_support import Check, check_support, overlaps
 from lasgd.ddp.checks.skipped_steps import MAX_PASSES_PER_STEP, SkipWatch
 from lasgd.ddp.checks.step_collectives import CollectiveWatch
 from lasgd.ddp.checks.unaveraged import sum_hyperparameters

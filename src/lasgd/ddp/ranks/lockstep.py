@@ -24,12 +24,7 @@ from lasgd.ddp.ranks.call_log import (
     groups_with,
     has_overtaken,
 )
-from lasgd.ddp.ranks.reports import (
-    MAX_LEAD,
-    REMEDY,
-    Status,
-    find_disagreement,
-)
+from lasgd.ddp.ranks.reports import MAX_LEAD, REMEDY, Status, find_disagreement
 from lasgd.errors import PeerError
 from lasgd.network.messaging.messenger import KEEPALIVE_S, LinkStatus
 from lasgd.network.messaging.protocol import decode, encode

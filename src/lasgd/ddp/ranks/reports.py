@@ -9,9 +9,7 @@ from typing import Annotated, Literal, NamedTuple
 
 from msgspec import Meta
 
-from lasgd.ddp.ranks.call_log import (
-    Position,
-)
+from lasgd.ddp.ranks.call_log import Position
 from lasgd.network.messaging.protocol import Amount, Count, Seconds
 
 MAX_LEAD = 6
@@ -22,6 +20,7 @@ REMEDY = (
     "before a decision depends on it, or set LASGD_DDP=compressed, which gives all ranks one model"
 )
 _ACTIONS = {"pass": "continues to train", "wrapper": "creates a new wrapper", "end": "has ended"}
+
 Signs = tuple[int, Annotated[str, Meta(pattern="^[0-9a-f]{128}$")]]
 """The index of a parameter, or -1, and the packed signs of a sample of its gradient."""
 Checksums = Sequence[tuple[int, int]]
