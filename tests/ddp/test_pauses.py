@@ -141,8 +141,6 @@ def test_a_validation_needs_neither_eval_nor_no_grad(run, machines, variables):
 def test_a_layer_that_is_not_trained_after_a_pause_stays_as_it_was(run, machines, variables):
     ranks = run("stops_training_a_layer", machines, **variables)
     idle, *trained = common(ranks, "changes")
-    if variables["LASGD_WIRE"] == "sparse":  # which sends only the largest changes
-        trained.pop()  # the last bias has just six elements, and none need be among them
     assert idle < 1e-7 and min(trained) > 1e-3
     assert ranks[0].result["averaged"] > 60
 

@@ -97,22 +97,26 @@ class ZeroGradients:
 
     @property
     def _sends_early(self) -> bool:
-        is_last = self._zero.is_gradient_accumulation_boundary  # an attribute in older releases
+        wrapped = self._wrapped
         # The state is chosen at ZeRO's step, so this is that of the previous one.
-        is_current = self._wrapped.safe_state is self._wrapped.step.switch.state
-        return (
-            is_current
-            and self._wrapped.is_compressed
-            and bool(is_last() if callable(is_last) else is_last)
-        )
+        is_current = wrapped.safe_state is wrapped.step.switch.state
+        if not (is_current and wrapped.is_compressed):
+            return False
+        is_last = self._zero.is_gradient_accumulation_boundary
+        if callable(is_last):  # older releases have an attribute
+            is_last = is_last()
+        return bool(is_last)
 
     def _partitioning(self, original: Callable) -> Callable:
         """Sends a bucket of stage 3, to which ZeRO has added the earlier micro-batches."""
         seen = set()
 
         def partition(parameters: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
-            if not (self._sent and seen.isdisjoint(parameters)):
-                self._wait_sent()  # a module that has run twice may be reduced twice
+            # A module that has run twice may be reduced twice, into memory that is being sent.
+            is_repeated = not seen.isdisjoint(parameters)
+            if is_repeated:
+                self._wait_sent()
+            if is_repeated or not self._sent:
                 seen.clear()
             seen.update(parameters)
             gradients = original(parameters, *args, **kwargs)
